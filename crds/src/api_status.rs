@@ -4,7 +4,7 @@ use kube::core::Status;
 
 /// Returns the status message, falling back to the reason and then to the HTTP code.
 #[must_use]
-pub fn words(status: &Status) -> String {
+pub fn error_message(status: &Status) -> String {
     if !status.message.is_empty() {
         return status.message.clone();
     }
@@ -13,4 +13,10 @@ pub fn words(status: &Status) -> String {
     } else {
         status.reason.clone()
     }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `error_message`")]
+pub fn words(status: &Status) -> String {
+    error_message(status)
 }

@@ -58,14 +58,14 @@ pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violati
 
 /// Iterates over the strings of a schema list such as `required`. Yields nothing if the list is
 /// absent.
-pub(crate) fn words(list: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn string_items(list: &Value) -> impl Iterator<Item = &str> {
     let items = list.as_array().into_iter().flatten();
     items.filter_map(Value::as_str)
 }
 
 /// Returns the schema with its CEL rules compiled. The result is cached because compiling is much
 /// slower than evaluating.
-fn compiled(kind: Kind) -> &'static CompiledSchema {
+fn compiled_schema(kind: Kind) -> &'static CompiledSchema {
     static SCHEMAS: [OnceLock<CompiledSchema>; Kind::ALL.len()] =
         [const { OnceLock::new() }; Kind::ALL.len()];
     SCHEMAS[kind as usize].get_or_init(|| compile_schema(kind.schema()))
@@ -74,7 +74,7 @@ fn compiled(kind: Kind) -> &'static CompiledSchema {
 fn check(kind: Kind, object: &Value, old: Option<&Value>) -> Result<(), Vec<Violation>> {
     let mut violations = structure::violations(kind.schema(), object);
     if violations.is_empty()
-        && let Err(errors) = Validator::new().validate_compiled(compiled(kind), object, old)
+        && let Err(errors) = Validator::new().validate_compiled(compiled_schema(kind), object, old)
     {
         violations = errors
             .into_vec()

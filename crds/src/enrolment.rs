@@ -29,7 +29,11 @@ pub const NEXT_HOPS: &str = "getvpn-next-hops";
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
 /// Maximum duration of a watch request, in seconds.
-pub const MOST_WAIT_SECONDS: u32 = 300;
+pub const MAX_WAIT_SECONDS: u32 = 300;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_WAIT_SECONDS`")]
+pub const MOST_WAIT_SECONDS: u32 = MAX_WAIT_SECONDS;
 
 /// A member's request for certificates and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,10 +52,10 @@ pub struct EnrolRequest {
 /// The configuration and certificates that a member needs to join its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EnrolAnswer {
+pub struct EnrolResponse {
     /// The member's configuration.
     #[serde(flatten)]
-    pub configured: WatchAnswer,
+    pub configured: WatchResponse,
     /// One certificate for each group that authenticates by certificate.
     pub certificates: Vec<GroupCertificate>,
     /// Seconds after which the member should enrol again to renew its certificates.
@@ -61,6 +65,10 @@ pub struct EnrolAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `EnrolResponse`")]
+pub type EnrolAnswer = EnrolResponse;
 
 /// A certificate for one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +97,7 @@ pub struct WatchRequest {
 /// A member's configuration and its revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct WatchAnswer {
+pub struct WatchResponse {
     /// Revision of this configuration. Equal configurations have equal revisions.
     pub revision: String,
     /// The member's configuration file as JSON. Credential paths are relative to the member's state
@@ -104,15 +112,25 @@ pub struct WatchAnswer {
     pub feed: Option<crate::feed::Settings>,
 }
 
-impl WatchAnswer {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `WatchResponse`")]
+pub type WatchAnswer = WatchResponse;
+
+impl WatchResponse {
     /// Returns whether this configuration has the given revision.
     ///
     /// A revision has the form `DOCUMENT.ORIGINS`. Older operators issued only the `DOCUMENT` part,
     /// which also matches.
     #[must_use]
-    pub fn is_of(&self, revision: &str) -> bool {
+    pub fn matches_revision(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);
         self.revision == revision || document == Some(revision)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `matches_revision`")]
+    pub fn is_of(&self, revision: &str) -> bool {
+        self.matches_revision(revision)
     }
 }
 
@@ -146,9 +164,9 @@ pub struct MemberReport {
 
 impl MemberReport {
     /// Maximum length of a string in a report, in characters.
-    const LONGEST: usize = 64;
+    const MAX_STRING_LEN: usize = 64;
     /// Maximum length of a list in a report.
-    const MOST: usize = 64;
+    const MAX_LIST_LEN: usize = 64;
 
     /// Returns the IDs of the reported groups.
     #[must_use]
@@ -163,14 +181,14 @@ impl MemberReport {
     #[must_use]
     pub fn within_limits(mut self) -> Self {
         let shorten = |text: &mut String| {
-            if let Some((end, _)) = text.char_indices().nth(Self::LONGEST) {
+            if let Some((end, _)) = text.char_indices().nth(Self::MAX_STRING_LEN) {
                 text.truncate(end);
             }
         };
         shorten(&mut self.version);
-        self.without_multicast.truncate(Self::MOST);
+        self.without_multicast.truncate(Self::MAX_LIST_LEN);
         self.without_multicast.iter_mut().for_each(shorten);
-        self.groups.truncate(Self::MOST);
+        self.groups.truncate(Self::MAX_LIST_LEN);
         let reasons = self.groups.iter_mut().map(|group| &mut group.reason);
         reasons.for_each(shorten);
         self
@@ -196,9 +214,13 @@ pub struct GroupReport {
 /// Response body for a rejected request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Refusal {
+pub struct RejectionBody {
     /// CamelCase reason, also used as the metric label and the Event reason.
     pub reason: String,
     /// Human-readable cause and remedy.
     pub message: String,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `RejectionBody`")]
+pub type Refusal = RejectionBody;

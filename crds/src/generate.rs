@@ -41,8 +41,8 @@ pub fn generate() -> Vec<(String, String)> {
 #[must_use]
 pub fn manifest(kind: Kind) -> Value {
     let mut manifest = serde_json::to_value(kind.definition()).expect("a CRD serializes to JSON");
-    tidy(&mut manifest);
-    describe_envelope(&mut schema_of(&mut manifest)["properties"], kind);
+    normalize_schema(&mut manifest);
+    add_standard_fields(&mut schema_mut(&mut manifest)["properties"], kind);
     manifest.sort_all_objects();
     manifest
 }
@@ -52,12 +52,12 @@ impl Kind {
     #[must_use]
     pub fn schema(self) -> &'static Value {
         static SCHEMAS: LazyLock<[Value; 3]> =
-            LazyLock::new(|| Kind::ALL.map(|kind| schema_of(&mut manifest(kind)).take()));
+            LazyLock::new(|| Kind::ALL.map(|kind| schema_mut(&mut manifest(kind)).take()));
         &SCHEMAS[self as usize]
     }
 }
 
-fn schema_of(manifest: &mut Value) -> &mut Value {
+fn schema_mut(manifest: &mut Value) -> &mut Value {
     manifest
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
         .expect("a derived CRD has one version with a schema")
@@ -65,11 +65,12 @@ fn schema_of(manifest: &mut Value) -> &mut Value {
 
 /// Adds schemas and descriptions for the standard top-level fields, and defaults `status` to "not
 /// observed yet".
-fn describe_envelope(properties: &mut Value, kind: Kind) {
-    let text = |meaning| json!({ "type": "string", "description": meaning, "maxLength": 256 });
+fn add_standard_fields(properties: &mut Value, kind: Kind) {
+    let string_schema =
+        |description| json!({ "type": "string", "description": description, "maxLength": 256 });
     let version = format!("API version of this object: `{GROUP}/{VERSION}`.");
-    properties["apiVersion"] = text(version);
-    properties["kind"] = text(format!("`{kind}`."));
+    properties["apiVersion"] = string_schema(version);
+    properties["kind"] = string_schema(format!("`{kind}`."));
     // A CEL rule's `fieldPath` can refer to `metadata.name` only if the schema declares it. The CEL
     // rules impose stricter limits than this length. The API server rejects rules on unbounded
     // names, and honours `maxLength` only if both `name` and `generateName` are declared.
@@ -97,16 +98,16 @@ fn remove_defaults(value: &mut Value) {
 }
 
 /// Recursively converts bounds to integers and removes `nullable` and `title`.
-fn tidy(value: &mut Value) {
+fn normalize_schema(value: &mut Value) {
     match value {
         Value::Object(object) => {
             if object.get("type").is_some_and(Value::is_string) || object.contains_key("anyOf") {
                 object.remove("nullable");
                 object.remove("title");
             }
-            object.values_mut().for_each(tidy);
+            object.values_mut().for_each(normalize_schema);
         }
-        Value::Array(items) => items.iter_mut().for_each(tidy),
+        Value::Array(items) => items.iter_mut().for_each(normalize_schema),
         Value::Number(number) => {
             if let Some(integer) = number
                 .as_f64()
@@ -122,10 +123,10 @@ fn tidy(value: &mut Value) {
 
 /// Converts `float` to an integer if the conversion is exact.
 pub(crate) fn exact_integer(float: f64) -> Option<i64> {
-    const LIMIT: f64 = 9_007_199_254_740_992.0;
+    const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
     #[allow(
         clippy::cast_possible_truncation,
         reason = "the value is an integer within range"
     )]
-    (float.fract() == 0.0 && float.abs() <= LIMIT).then_some(float as i64)
+    (float.fract() == 0.0 && float.abs() <= MAX_EXACT_INTEGER).then_some(float as i64)
 }

@@ -68,12 +68,12 @@ impl IdentityPattern {
             return false;
         }
         match kind {
-            IdentityKind::Fqdn | IdentityKind::FqdnByPreSharedKey => wildcard(
+            IdentityKind::Fqdn | IdentityKind::FqdnByPreSharedKey => wildcard_match(
                 &self.value.to_ascii_lowercase(),
                 &value.to_ascii_lowercase(),
             ),
             IdentityKind::KeyId | IdentityKind::DistinguishedName | IdentityKind::Address => {
-                wildcard(&self.value, value)
+                wildcard_match(&self.value, value)
             }
         }
     }
@@ -99,7 +99,7 @@ pub struct CertificateFiles {
 
 /// Matches `text` against `pattern`, where `*` matches any sequence of characters. Does not recurse
 /// or allocate.
-fn wildcard(pattern: &str, text: &str) -> bool {
+fn wildcard_match(pattern: &str, text: &str) -> bool {
     let mut pieces = pattern.split('*');
     let first = pieces.next().unwrap_or("");
     let Some(mut rest) = text.strip_prefix(first) else {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_matches_any_run_of_characters_and_nothing_else_is_special() {
+    fn only_star_is_a_wildcard() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("*", "anything", true),
@@ -149,7 +149,11 @@ mod tests {
             ("ab*ba", "aba", false),
             ("a.c", "abc", false),
         ] {
-            assert_eq!(wildcard(pattern, text), expected, "{pattern:?} on {text:?}");
+            assert_eq!(
+                wildcard_match(pattern, text),
+                expected,
+                "{pattern:?} on {text:?}"
+            );
         }
     }
 

@@ -177,7 +177,11 @@ pub struct MetricsConfig {
 
 /// Maximum lifetime of a connection between key servers, in seconds. Matches the IKE SA lifetime of
 /// cooperative key servers.
-pub const LONGEST_CONNECTION: u64 = 86_400;
+pub const MAX_CONNECTION_LIFETIME_SECONDS: u64 = 86_400;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_CONNECTION_LIFETIME_SECONDS`")]
+pub const LONGEST_CONNECTION: u64 = MAX_CONNECTION_LIFETIME_SECONDS;
 
 /// Raft timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,7 +206,7 @@ impl Default for TimingConfig {
             election_minimum_milliseconds: 500,
             election_maximum_milliseconds: 1000,
             voter_replacement_seconds: 30,
-            connection_lifetime_seconds: LONGEST_CONNECTION,
+            connection_lifetime_seconds: MAX_CONNECTION_LIFETIME_SECONDS,
         }
     }
 }

@@ -68,3 +68,10 @@ pub const VERSION: &str = "v1alpha1";
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
+
+#[cfg(feature = "resources")]
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `api_status`")]
+pub mod answer {
+    pub use crate::api_status::*;
+}

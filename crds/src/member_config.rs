@@ -17,7 +17,7 @@ use self::network_policies::NetworkPolicies;
 use crate::identity::CertificateFiles;
 use crate::is_default;
 use crate::services::Services;
-pub use check::{Complaint, check_interface, check_name};
+pub use check::{InvalidField, check_interface, check_name};
 pub use flow::{FlowEntry, Ports, Protocol};
 
 /// Complete configuration of a group member.
@@ -125,11 +125,17 @@ pub enum FailureMode {
 
 impl FailureMode {
     /// Returns the name used in manifests and in a pod's environment.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::FailClosed => "FailClosed",
             Self::FailOpen => "FailOpen",
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `as_str`")]
+    pub const fn word(self) -> &'static str {
+        self.as_str()
     }
 }
 
@@ -258,11 +264,17 @@ pub enum KeyProtocol {
 
 impl KeyProtocol {
     /// Returns the name used in manifests, status and logs.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::GIkev2 => "G-IKEv2",
             Self::Gdoi => "GDOI",
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `as_str`")]
+    pub const fn word(self) -> &'static str {
+        self.as_str()
     }
 }
 

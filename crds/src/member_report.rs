@@ -23,7 +23,7 @@ pub struct Report {
     /// Reason the member is not ready.
     pub not_ready: Option<String>,
     /// State of the firewall rules.
-    pub guard: GuardReport,
+    pub guard: FirewallReport,
     /// The TUN device.
     pub device: DeviceReport,
     /// Protected interfaces that carry no multicast.
@@ -49,7 +49,7 @@ pub struct Report {
 /// State of the kernel's firewall rules.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct GuardReport {
+pub struct FirewallReport {
     /// Whether the firewall rules are installed.
     pub installed: bool,
     /// Whether the firewall drops all traffic that is not explicitly allowed, because a group has

@@ -55,7 +55,11 @@ pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 
 /// Subcommand, run in an agent's container, that executes the remaining arguments as if in a pod's
 /// sidecar. The next argument is the pod's `metadata.uid`.
-pub const INSIDE: &str = "inside";
+pub const INSIDE_SUBCOMMAND: &str = "inside";
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `INSIDE_SUBCOMMAND`")]
+pub const INSIDE: &str = INSIDE_SUBCOMMAND;
 
 /// Long-poll route for node agents on the enrolment endpoint. `POST` [`RunningPods`] returns
 /// [`Changes`] as soon as there are any, or status 204 after [`CHANGES_WAIT_SECONDS`].
@@ -66,10 +70,14 @@ pub const CHANGES_WAIT_SECONDS: u64 = 30;
 
 /// The pods whose members an agent runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
+pub struct RunningPods {
     /// The pods, in no particular order.
     pub pods: Vec<PodName>,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `RunningPods`")]
+pub type Running = RunningPods;
 
 /// Members that a node agent must start or stop. Pods in neither list are left unchanged, so an
 /// omission never disables encryption.
@@ -77,14 +85,14 @@ pub struct Running {
 #[serde(default)]
 pub struct Changes {
     /// Running pods on the agent's node that need a member.
-    pub join: Vec<Joining>,
+    pub join: Vec<JoiningPod>,
     /// Pods whose member must be stopped. They keep running unencrypted.
     pub leave: Vec<PodName>,
 }
 
 /// A running pod for which the agent must start a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joining {
+pub struct JoiningPod {
     /// The pod's namespace, name and UID.
     pub pod: PodName,
     /// The pod's addresses, used to find its network namespace.
@@ -92,6 +100,10 @@ pub struct Joining {
     /// The settings from the pod's [`ANNOTATION`].
     pub member: NodeMember,
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `JoiningPod`")]
+pub type Joining = JoiningPod;
 
 /// Settings that a member on the node needs before enrolment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -116,7 +116,11 @@ pub const FAILURE_MODE: &str = "GETVPN_FAILURE_MODE";
 ///
 /// If it is unset, the member trusts all CAs in [`TRUST_FILE`], which any user with write access to
 /// ConfigMaps can change.
-pub const OPERATOR_AUTHORITIES: &str = "GETVPN_OPERATOR_AUTHORITIES";
+pub const OPERATOR_CA_FINGERPRINTS: &str = "GETVPN_OPERATOR_AUTHORITIES";
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `OPERATOR_CA_FINGERPRINTS`")]
+pub const OPERATOR_AUTHORITIES: &str = OPERATOR_CA_FINGERPRINTS;
 
 /// Environment variable with the DNS name in the enrolment endpoint's certificate. Takes precedence
 /// over [`SERVER_NAME_FILE`].

@@ -18,10 +18,18 @@ pub use registration::{
 pub use validate::{PolicyError, ValidatedPolicy};
 
 /// Maximum number of rules per security association.
-pub const MOST_RULES: usize = 64;
+pub const MAX_RULES: usize = 64;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_RULES`")]
+pub const MOST_RULES: usize = MAX_RULES;
 /// Maximum number of ACL entries that a group's rules may expand to. Each pair of port ranges is
 /// one entry on the wire.
-pub const MOST_ENTRIES: usize = 512;
+pub const MAX_ENTRIES: usize = 512;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_ENTRIES`")]
+pub const MOST_ENTRIES: usize = MAX_ENTRIES;
 
 /// Sentinel networks (IPv4 and IPv6) for the source and destination of a rule that matches traffic
 /// between the group's pods.
@@ -314,7 +322,7 @@ impl EspEncryption {
     ///
     /// AEAD ciphers use the key plus a 4-byte salt (RFC 9838 §3.4). CBC uses the encryption key
     /// followed by the HMAC key.
-    pub const fn keying_material_octets(self) -> usize {
+    pub const fn keying_material_bytes(self) -> usize {
         match self {
             Self::Aes256Gcm | Self::ChaCha20Poly1305 => 36,
             Self::Aes128Gcm => 20,
@@ -323,6 +331,12 @@ impl EspEncryption {
             Self::Aes256CbcSha1 => 32 + 20,
             Self::Aes128CbcSha1 => 16 + 20,
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `keying_material_bytes`")]
+    pub const fn keying_material_octets(self) -> usize {
+        self.keying_material_bytes()
     }
 
     /// Returns whether the algorithm is AES-CBC with an HMAC. CBC uses random IVs, so it needs no

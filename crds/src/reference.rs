@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::check::words;
+use crate::check::string_items;
 use crate::kind::Kind;
 use crate::{GROUP, VERSION};
 
@@ -18,56 +18,58 @@ pub fn reference_markdown() -> String {
          descriptions.\n"
     );
     for kind in Kind::ALL {
-        describe(&mut page, kind);
+        write_kind(&mut page, kind);
     }
     page
 }
 
-fn describe(page: &mut String, kind: Kind) {
+fn write_kind(page: &mut String, kind: Kind) {
     let (manifest, schema) = (crate::manifest(kind), kind.schema());
     let names = &manifest["spec"]["names"];
     page.push_str(&format!(
         "\n## {kind}\n\nShort name `{}`, category `{}`.\n{}\n",
-        text(&names["shortNames"][0]),
-        text(&names["categories"][0]),
+        str_or_empty(&names["shortNames"][0]),
+        str_or_empty(&names["categories"][0]),
         description(schema)
     ));
     for (part, title) in [("spec", "Spec"), ("status", "Status")] {
         page.push_str(&format!("\n### {title}\n\n"));
         page.push_str("| Field | Type | Default | Meaning |\n|---|---|---|---|\n");
-        fields(page, &schema["properties"][part], part);
+        write_fields(page, &schema["properties"][part], part);
     }
     page.push_str("\n### Rules\n\n");
-    rules(page, schema, "");
+    write_rules(page, schema, "");
 }
 
 /// Appends a table row for each field under `node`, recursively.
-fn fields(page: &mut String, node: &Value, path: &str) {
+fn write_fields(page: &mut String, node: &Value, path: &str) {
     for (name, child) in properties(node) {
         let path = format!("{path}.{name}");
         let default = match child.get("default") {
-            Some(default) if !default.is_object() => plain(default),
-            _ if words(&node["required"]).any(|it| it == name) => "required".to_owned(),
+            Some(default) if !default.is_object() => code_span(default),
+            _ if string_items(&node["required"]).any(|it| it == name) => "required".to_owned(),
             _ => String::new(),
         };
-        let (form, meaning) = (type_of(child), description(child));
-        page.push_str(&format!("| `{path}` | {form} | {default} | {meaning} |\n"));
-        fields(page, child, &path);
+        let (field_type, meaning) = (describe_type(child), description(child));
+        page.push_str(&format!(
+            "| `{path}` | {field_type} | {default} | {meaning} |\n"
+        ));
+        write_fields(page, child, &path);
         if let Some(items) = child.get("items") {
-            fields(page, items, &format!("{path}[]"));
+            write_fields(page, items, &format!("{path}[]"));
         }
     }
 }
 
 /// Describes the type and bounds of a schema node.
-fn type_of(node: &Value) -> String {
+fn describe_type(node: &Value) -> String {
     let number = |key: &str| node.get(key).and_then(Value::as_i64);
     let up_to = |key: &str, unit: &str| {
-        number(key).map_or_else(String::new, |most| format!(", at most {most} {unit}"))
+        number(key).map_or_else(String::new, |max| format!(", at most {max} {unit}"))
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
-        let taken = values.iter().filter(|value| !is_refused(value));
-        return taken.map(plain).collect::<Vec<_>>().join(", ");
+        let supported = values.iter().filter(|value| !is_unsupported_value(value));
+        return supported.map(code_span).collect::<Vec<_>>().join(", ");
     }
     match node.get("type").and_then(Value::as_str) {
         Some("integer") => match (number("minimum"), number("maximum")) {
@@ -77,7 +79,7 @@ fn type_of(node: &Value) -> String {
         Some("string") if node.get("format").is_some() => "time".to_owned(),
         Some("string") => format!("text{}", up_to("maxLength", "characters")),
         Some("array") => {
-            let items = node.get("items").map(type_of).unwrap_or_default();
+            let items = node.get("items").map(describe_type).unwrap_or_default();
             let items = items.split(", at most").next().unwrap_or_default();
             format!("list of {items}{}", up_to("maxItems", "items"))
         }
@@ -90,32 +92,35 @@ fn type_of(node: &Value) -> String {
 
 /// Returns whether an enum value is in the schema only so that a CEL rule can reject it with a
 /// clear message.
-fn is_refused(value: &Value) -> bool {
+fn is_unsupported_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }
 
-fn plain(value: &Value) -> String {
+fn code_span(value: &Value) -> String {
     value
         .as_str()
         .map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
 }
 
 /// Appends a list item for each CEL rule at or under `node`.
-fn rules(page: &mut String, node: &Value, path: &str) {
-    let own = node["x-kubernetes-validations"].as_array();
-    for rule in own.into_iter().flatten() {
-        let field = format!("{path}{}", text(&rule["fieldPath"]));
-        let (field, message) = (field.trim_start_matches('.'), text(&rule["message"]));
+fn write_rules(page: &mut String, node: &Value, path: &str) {
+    let validations = node["x-kubernetes-validations"].as_array();
+    for rule in validations.into_iter().flatten() {
+        let field = format!("{path}{}", str_or_empty(&rule["fieldPath"]));
+        let (field, message) = (
+            field.trim_start_matches('.'),
+            str_or_empty(&rule["message"]),
+        );
         page.push_str(&format!("- `{field}`: {message}.\n"));
     }
     for (name, child) in properties(node) {
-        rules(page, child, &format!("{path}.{name}"));
+        write_rules(page, child, &format!("{path}.{name}"));
     }
     if let Some(items) = node.get("items") {
-        rules(page, items, &format!("{path}[]"));
+        write_rules(page, items, &format!("{path}[]"));
     }
     if let Some(values) = node.get("additionalProperties") {
-        rules(page, values, &format!("{path}{{}}"));
+        write_rules(page, values, &format!("{path}{{}}"));
     }
 }
 
@@ -125,10 +130,10 @@ fn properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 /// Returns the description of `node`, escaped for a Markdown table cell.
 fn description(node: &Value) -> String {
-    let description = text(&node["description"]);
+    let description = str_or_empty(&node["description"]);
     description.replace('\n', " ").replace('|', "\\|")
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

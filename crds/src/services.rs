@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_has_the_form_that_is_documented() {
+    fn serializes_in_documented_format() {
         let services = Services {
             node_addresses: vec![IpAddr::from([192, 0, 2, 1])],
             services: vec![Service {
@@ -179,7 +179,8 @@ mod tests {
             serde_json::to_value(&services).expect("Services should serialize"),
             document
         );
-        let back: Services = serde_json::from_value(document).expect("Services should deserialize");
-        assert_eq!(back, services);
+        let parsed: Services =
+            serde_json::from_value(document).expect("Services should deserialize");
+        assert_eq!(parsed, services);
     }
 }

@@ -12,21 +12,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::kubectl;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 use processes::{run, run_with_input};
 use serde_json::Value;
 
 use api::{ApiClient, kind_of};
 pub use fixtures::{
-    NODES, Namespace, delete_default_group, earlier_tests_are_gone, group, member_pod, pod_network,
+    NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest, member_pod,
+    pod_network,
 };
-pub use pods::{PodNetwork, ip, pod_process};
-pub use watch::{ClusterWatch, Seen};
+pub use pods::{PodNetns, find_pod_pid, parse_pod_ip};
+pub use watch::{ClusterCapture, PacketCounts};
 
 /// Namespace of the operator.
-pub const SYSTEM: &str = "getvpn-system";
+pub const OPERATOR_NAMESPACE: &str = "getvpn-system";
 /// The container image for test pods.
-pub const TOOLS: &str = concat!("getvpn/e2e-tools:", env!("CARGO_PKG_VERSION"));
+pub const TOOLS_IMAGE: &str = concat!("getvpn/e2e-tools:", env!("CARGO_PKG_VERSION"));
 
 /// Kinds that [`Cluster::apply`] sends without kubectl.
 const WORKLOAD_KINDS: [&str; 8] = [
@@ -60,18 +61,18 @@ const TRANSIENT_ERRORS: [&str; 8] = [
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
-    pub place: Place,
+    pub paths: ClusterPaths,
     api: ApiClient,
 }
 
 impl Cluster {
     /// Connects to the running test cluster and checks that the operator is installed.
-    pub fn running() -> Result<Self> {
+    pub fn connect() -> Result<Self> {
         let connect = || {
-            let place = Place::from_environment()?;
-            let api = ApiClient::new(&place)?;
-            let cluster = Self { place, api };
-            cluster.json(&["-n", SYSTEM, "deployment", "getvpn-operator"])?;
+            let paths = ClusterPaths::from_environment()?;
+            let api = ApiClient::new(&paths)?;
+            let cluster = Self { paths, api };
+            cluster.json(&["-n", OPERATOR_NAMESPACE, "deployment", "getvpn-operator"])?;
             anyhow::Ok(cluster)
         };
         connect().context(
@@ -87,7 +88,7 @@ impl Cluster {
     /// Runs kubectl and returns its stdout.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         retry(|| {
-            let output = kubectl::kubectl(&self.place)?.args(arguments).output()?;
+            let output = kubectl::kubectl(&self.paths)?.args(arguments).output()?;
             if !output.status.success() {
                 bail!(
                     "kubectl {}: {}",
@@ -100,9 +101,9 @@ impl Cluster {
     }
 
     /// Runs kubectl with `input` on stdin and returns its stdout.
-    pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> Result<String> {
+    pub fn kubectl_with_input(&self, arguments: &[&str], input: &str) -> Result<String> {
         retry(|| {
-            let mut command = kubectl::kubectl(&self.place)?;
+            let mut command = kubectl::kubectl(&self.paths)?;
             Ok(run_with_input(command.args(arguments), input)?)
         })
     }
@@ -114,7 +115,7 @@ impl Cluster {
         let is_workload = |object| WORKLOAD_KINDS.contains(&kind_of(object));
         if !objects.iter().all(is_workload) {
             let apply = ["-n", namespace, "apply", "-f", "-"];
-            return self.kubectl_with(&apply, yaml).map(drop);
+            return self.kubectl_with_input(&apply, yaml).map(drop);
         }
         objects
             .iter()
@@ -143,33 +144,35 @@ impl Cluster {
         namespace: &str,
         pod: &str,
         container: &str,
-        program: &[&str],
+        command: &[&str],
     ) -> Result<String> {
-        retry(|| self.api.exec(namespace, pod, container, program))
+        retry(|| self.api.exec(namespace, pod, container, command))
     }
 
     /// Builds a command that runs `program` in the network namespace of the cluster machine
     /// `machine`.
-    pub fn on_machine(&self, machine: &str, program: &str) -> Command {
-        processes::inside(&e2e_cluster::netns::of(&self.place, machine), program)
+    pub fn command_on_machine(&self, machine: &str, program: &str) -> Command {
+        processes::netns_command(&e2e_cluster::netns::name_for(&self.paths, machine), program)
     }
 
     /// Returns the operator's pods.
-    pub(crate) fn operators(&self) -> Result<Vec<Value>> {
+    pub(crate) fn operator_pods(&self) -> Result<Vec<Value>> {
         let label = "app.kubernetes.io/component=operator";
-        self.items(&["-n", SYSTEM, "pods", "-l", label])
+        self.items(&["-n", OPERATOR_NAMESPACE, "pods", "-l", label])
     }
 
     /// Sums the metric samples that start with `prefix` across all operator pods.
-    pub fn of_operators(&self, start: &str) -> Result<f64> {
+    pub fn sum_operator_metrics(&self, prefix: &str) -> Result<f64> {
         let mut sum = 0.0;
-        for operator in self.operators()? {
+        for operator in self.operator_pods()? {
             // Skip a pod without an IP address: it is still starting and has no metrics yet.
-            let Ok(address) = ip(&operator) else { continue };
-            let mut ask = self.on_machine(NODES[0], "curl");
-            ask.args(["-sf", "-m", "30", &format!("http://{address}:8080/metrics")]);
-            let text = run(&mut ask)?;
-            let lines = text.lines().filter(|line| line.starts_with(start));
+            let Ok(address) = parse_pod_ip(&operator) else {
+                continue;
+            };
+            let mut curl = self.command_on_machine(NODES[0], "curl");
+            curl.args(["-sf", "-m", "30", &format!("http://{address}:8080/metrics")]);
+            let text = run(&mut curl)?;
+            let lines = text.lines().filter(|line| line.starts_with(prefix));
             let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
             sum += values.sum::<f64>();
         }
@@ -177,19 +180,31 @@ impl Cluster {
     }
 
     /// Waits for the rollout of `workload` to complete.
-    pub fn rolled_out(&self, namespace: &str, what: &str, limit: Duration) -> Result<()> {
-        let timeout = format!("--timeout={}s", limit.as_secs());
-        self.kubectl(&["-n", namespace, "rollout", "status", what, &timeout])
-            .map(drop)
+    pub fn wait_for_rollout(
+        &self,
+        namespace: &str,
+        workload: &str,
+        timeout: Duration,
+    ) -> Result<()> {
+        let timeout_flag = format!("--timeout={}s", timeout.as_secs());
+        self.kubectl(&[
+            "-n",
+            namespace,
+            "rollout",
+            "status",
+            workload,
+            &timeout_flag,
+        ])
+        .map(drop)
     }
 
     /// Calls `poll` until it returns a value. Fails after `timeout` with the last error.
     pub fn wait_for<T>(
-        what: &str,
-        limit: Duration,
-        look: impl FnMut() -> Result<Option<T>>,
+        description: &str,
+        timeout: Duration,
+        poll: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
-        crate::waiting::wait_for(what, limit, Duration::from_millis(500), look)
+        crate::waiting::wait_for(description, timeout, Duration::from_millis(500), poll)
     }
 }
 

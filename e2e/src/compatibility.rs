@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 /// JSON objects whose keys are arbitrary data and therefore not part of the interface.
-const FREE_FORM: [&str; 4] = ["annotations", "drops", "labels", "managedFields"];
+const FREE_FORM_OBJECTS: [&str; 4] = ["annotations", "drops", "labels", "managedFields"];
 
 /// Returns the directories of the recorded releases, each named after its commit.
 pub fn releases() -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(root())?.map(|entry| Ok(entry?.path()));
+    let entries = fs::read_dir(releases_directory())?.map(|entry| Ok(entry?.path()));
     let mut releases = entries.collect::<Result<Vec<_>>>()?;
     releases.retain(|path| path.is_dir());
     releases.sort();
@@ -22,11 +22,11 @@ pub fn releases() -> Result<Vec<PathBuf>> {
 }
 
 /// Returns the commit of the release that `cargo xtask test-upgrade --record` is recording.
-pub fn recording() -> Option<String> {
+pub fn recording_commit() -> Option<String> {
     std::env::var("GETVPN_RECORD").ok()
 }
 
-fn root() -> PathBuf {
+fn releases_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
 
@@ -61,7 +61,7 @@ impl Interface {
             }
             Value::Object(fields) => {
                 for (name, field) in fields {
-                    if !FREE_FORM.contains(&name.as_str()) {
+                    if !FREE_FORM_OBJECTS.contains(&name.as_str()) {
                         self.add_paths(&format!("{path}.{name}"), field);
                     }
                 }
@@ -72,15 +72,18 @@ impl Interface {
     /// Checks that this interface contains every line of the file `name` of every release. While a
     /// release is being recorded, writes that file instead.
     pub fn check(&self, name: &str) -> Result<()> {
-        if let Some(commit) = recording() {
+        if let Some(commit) = recording_commit() {
             let text: String = self.0.iter().map(|line| format!("{line}\n")).collect();
-            return Ok(fs::write(root().join(commit).join(name), text)?);
+            return Ok(fs::write(
+                releases_directory().join(commit).join(name),
+                text,
+            )?);
         }
-        let changes = fs::read_to_string(root().join("changes.txt"))?;
+        let changes = fs::read_to_string(releases_directory().join("changes.txt"))?;
         for release in releases()? {
             let file = release.join(name);
             let recorded = fs::read_to_string(&file).with_context(|| file.display().to_string())?;
-            let missing = self.missing(&recorded, &changes);
+            let missing = self.missing_lines(&recorded, &changes);
             ensure!(
                 missing.is_empty(),
                 "this build lacks {} lines of {}:\n{}",
@@ -94,7 +97,7 @@ impl Interface {
 
     /// Returns the recorded lines that this interface lacks. An entry `OLD => NEW` in `changes`
     /// allows a line's prefix `OLD` to be replaced by `NEW`.
-    fn missing<'a>(&self, recorded: &'a str, changes: &str) -> Vec<&'a str> {
+    fn missing_lines<'a>(&self, recorded: &'a str, changes: &str) -> Vec<&'a str> {
         let changes: Vec<_> = changes
             .lines()
             .filter_map(|line| line.split_once(" => "))
@@ -121,11 +124,11 @@ mod tests {
     fn missing(code: i32, output: &str, changes: &str) -> Vec<&'static str> {
         let mut interface = Interface::default();
         interface.add_command("list", code, output);
-        interface.missing(RECORDED, changes)
+        interface.missing_lines(RECORDED, changes)
     }
 
     #[test]
-    fn an_addition_passes_and_a_removed_path_another_type_or_another_exit_code_fails() {
+    fn allows_additions_but_not_removals_or_changed_types_or_exit_codes() {
         assert_eq!(
             missing(0, r#"[{"id": 1, "name": "a", "new": 2}]"#, ""),
             [""; 0]

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::waiting::wait_for;
 
 /// The pre-shared key that the scripts use by default.
-pub const KEY: &str = "a-secret-for-tests";
+pub const DEFAULT_PSK: &str = "a-secret-for-tests";
 /// Debian's Python, which has the package `cryptography`.
 const PYTHON: &str = "/usr/bin/python3";
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,23 +23,23 @@ fn script(name: &str) -> PathBuf {
 }
 
 /// A running Python GDOI script, killed on drop.
-pub struct Peer {
+pub struct GdoiPeer {
     process: Child,
     directory: TempDir,
 }
 
-impl Peer {
+impl GdoiPeer {
     /// Starts a script in a network namespace.
     pub fn start(namespace: &str, name: &str, arguments: &[&str]) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let mut command = processes::inside(namespace, PYTHON);
+        let mut command = processes::netns_command(namespace, PYTHON);
         command.args(["-B", "-u"]).arg(script(name)).args(arguments);
         let process = processes::spawn(&mut command, &directory.path().join("log"))?;
         Ok(Self { process, directory })
     }
 
     /// Starts a GDOI member that registers once and then processes rekeys.
-    pub fn member(
+    pub fn start_member(
         namespace: &str,
         local: Ipv4Addr,
         server: &str,
@@ -59,30 +59,30 @@ impl Peer {
     }
 
     /// Waits for a log line that starts with `prefix`.
-    pub fn wait_for(&self, start: &str) -> Result<()> {
+    pub fn wait_for_log_line(&self, prefix: &str) -> Result<()> {
         let found = || {
             Ok(self
                 .log()
                 .lines()
-                .any(|line| line.starts_with(start))
+                .any(|line| line.starts_with(prefix))
                 .then_some(()))
         };
-        wait_for(start, TIMEOUT, Duration::from_millis(50), found).with_context(|| self.log())
+        wait_for(prefix, TIMEOUT, Duration::from_millis(50), found).with_context(|| self.log())
     }
 
     /// Waits until the member has the traffic key with this SPI.
     pub fn wait_for_key(&self, spi: u32) -> Result<()> {
-        self.wait_for(&format!("TEK {spi:08x} "))
+        self.wait_for_log_line(&format!("TEK {spi:08x} "))
     }
 
     /// Returns the member's traffic key with this SPI.
     pub fn key(&self, spi: u32) -> Option<Vec<u8>> {
-        let (log, start) = (self.log(), format!("TEK {spi:08x} "));
-        hex::decode(log.lines().find_map(|line| line.strip_prefix(&start))?).ok()
+        let (log, prefix) = (self.log(), format!("TEK {spi:08x} "));
+        hex::decode(log.lines().find_map(|line| line.strip_prefix(&prefix))?).ok()
     }
 
     /// Returns whether the script exited successfully, or `None` if it is still running.
-    pub fn exited(&mut self) -> Result<Option<bool>> {
+    pub fn exit_success(&mut self) -> Result<Option<bool>> {
         Ok(self.process.try_wait()?.map(|status| status.success()))
     }
 
@@ -95,7 +95,7 @@ impl Peer {
 
     /// Runs `known-answers.py` and returns its output. The script recomputes every key, hash and
     /// signature of this member from the captured Ethernet `frames`.
-    pub fn derive_again(&self, frames: &[&[u8]]) -> Result<String> {
+    pub fn run_known_answer_check(&self, frames: &[&[u8]]) -> Result<String> {
         // Write the frames in pcap layout, with a zeroed file header and zeroed timestamps.
         let mut capture = vec![0; 24];
         for frame in frames {
@@ -112,7 +112,7 @@ impl Peer {
     }
 }
 
-impl Drop for Peer {
+impl Drop for GdoiPeer {
     fn drop(&mut self) {
         self.stop();
         if std::thread::panicking() {

@@ -20,12 +20,12 @@ pub fn exit_code(passed: Result<bool>) -> ExitCode {
 
 /// Returns the directory of the getvpn binaries: `explicit` if given, otherwise the directory of
 /// the current executable.
-pub fn directory(chosen: Option<&Path>) -> Result<PathBuf> {
-    if let Some(chosen) = chosen {
-        return Ok(chosen.to_owned());
+pub fn bin_dir(explicit: Option<&Path>) -> Result<PathBuf> {
+    if let Some(explicit) = explicit {
+        return Ok(explicit.to_owned());
     }
-    let own = std::env::current_exe().context("failed to locate the current executable")?;
-    Ok(own
+    let executable = std::env::current_exe().context("failed to locate the current executable")?;
+    Ok(executable
         .parent()
         .context("the current executable has no parent directory")?
         .to_owned())

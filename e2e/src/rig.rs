@@ -19,17 +19,17 @@ use testbed::state::{Lab, Node};
 use testbed::up::{UpOptions, up};
 use testbed::{control, down, node_control, ping};
 
-use crate::traffic::{CANARY, Plan, Traffic};
+use crate::traffic::{CANARY, Traffic, TrafficConfig};
 use crate::wire::Recording;
 
 /// UDP port of test traffic.
-const PORT: u16 = 20_000;
+const TRAFFIC_PORT: u16 = 20_000;
 /// The timeout for every wait in the test harness.
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The ping timeout in seconds, long enough to outlast a stall on a busy machine.
-const PING: u32 = 10;
+const PING_TIMEOUT_SECONDS: u32 = 10;
 /// The number of retries when a running member's status query fails or times out.
-const ASKED_AGAIN: usize = 3;
+const STATUS_RETRIES: usize = 3;
 
 /// A lab owned by a test, torn down on drop.
 pub struct Rig {
@@ -38,9 +38,9 @@ pub struct Rig {
 }
 
 /// A running capture that audits the packets crossing the lab's core network.
-pub struct Watch(LiveCapture<Audit>);
+pub struct AuditCapture(LiveCapture<Audit>);
 
-impl Watch {
+impl AuditCapture {
     /// Stops the capture and returns the audit report.
     pub fn finish(self) -> Result<AuditReport> {
         let (audit, dropped) = self.0.finish()?;
@@ -49,7 +49,7 @@ impl Watch {
 }
 
 /// Returns the path of the file `name` in `examples/`.
-pub fn example(name: &str) -> PathBuf {
+pub fn example_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../examples")
         .join(name)
@@ -58,11 +58,11 @@ pub fn example(name: &str) -> PathBuf {
 impl Rig {
     /// Starts a lab from a YAML file without printing progress.
     pub fn up(file: &Path, name: &str, members: Option<u16>) -> Result<Self> {
-        Self::up_with(file, name, members, &mut Progress::silent())
+        Self::up_with_progress(file, name, members, &mut Progress::silent())
     }
 
     /// Starts a lab from a YAML file and reports its progress.
-    pub fn up_with(
+    pub fn up_with_progress(
         file: &Path,
         name: &str,
         members: Option<u16>,
@@ -84,17 +84,17 @@ impl Rig {
 
     /// Starts a lab from an example, with all durations multiplied by `scale`.
     pub fn up_scaled(file: &str, name: &str, members: Option<u16>, scale: &str) -> Result<Self> {
-        let text = std::fs::read_to_string(example(file))?;
+        let text = std::fs::read_to_string(example_path(file))?;
         let annotated = text.replacen(
             "kind: GetVpnGroup\nmetadata:\n",
             &format!("kind: GetVpnGroup\nmetadata:\n  annotations:\n    lab.getvpn.dev/time-scale: \"{scale}\"\n"),
             1,
         );
-        Self::up_text(&annotated, name, members)
+        Self::up_from_yaml(&annotated, name, members)
     }
 
     /// Starts a lab from a YAML string.
-    pub fn up_text(text: &str, name: &str, members: Option<u16>) -> Result<Self> {
+    pub fn up_from_yaml(text: &str, name: &str, members: Option<u16>) -> Result<Self> {
         let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
         std::fs::write(file.path(), text)?;
         Self::up(file.path(), name, members)
@@ -114,25 +114,25 @@ impl Rig {
     /// pairs.
     pub fn ping_all(&self) -> Result<(usize, usize)> {
         let pairs = ping::all_pairs(&self.lab);
-        let silent = ping::unanswered(&pairs, false, PING)?;
-        Ok((pairs.len() - silent.len(), pairs.len()))
+        let failed = ping::unreachable_pairs(&pairs, false, PING_TIMEOUT_SECONDS)?;
+        Ok((pairs.len() - failed.len(), pairs.len()))
     }
 
     /// Returns whether member `from` can ping member `to` over IPv6.
     pub fn ping_ipv6(&self, from: &str, to: &str) -> Result<bool> {
         let pair = (self.lab.node(from)?, self.lab.node(to)?);
-        Ok(ping::unanswered(&[pair], true, PING)?.is_empty())
+        Ok(ping::unreachable_pairs(&[pair], true, PING_TIMEOUT_SECONDS)?.is_empty())
     }
 
     /// Starts capturing and auditing the packets on the core network.
-    pub fn watch(&self) -> Result<Watch> {
+    pub fn start_audit(&self) -> Result<AuditCapture> {
         let audit = Audit::new(&self.lab, CANARY);
         let core = self.name.core_namespace();
         let live = LiveCapture::start(&core, audit, |audit, frame| {
-            audit.frame(frame.bytes);
+            audit.inspect_frame(frame.bytes);
             Ok(())
         })?;
-        Ok(Watch(live))
+        Ok(AuditCapture(live))
     }
 
     /// Starts recording every packet that crosses the core network.
@@ -145,10 +145,10 @@ impl Rig {
     pub fn run(&self, node: &str, program: &[&str]) -> Result<String> {
         let namespace = match node {
             "core" => self.name.core_namespace(),
-            node => self.lab.place(node)?.namespace.clone(),
+            node => self.lab.node_or_host(node)?.namespace.clone(),
         };
         let (program, arguments) = program.split_first().context("the command is empty")?;
-        let mut command = ::processes::inside(&namespace, program);
+        let mut command = ::processes::netns_command(&namespace, program);
         Ok(::processes::run(command.args(arguments))?)
     }
 
@@ -163,12 +163,12 @@ impl Rig {
     }
 
     /// Starts sending sequence-numbered UDP packets from one member to another.
-    pub fn traffic(&self, from: &str, to: &str, rate: u32) -> Result<Traffic> {
+    pub fn start_traffic(&self, from: &str, to: &str, rate: u32) -> Result<Traffic> {
         let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
-        Traffic::start(&Plan {
+        Traffic::start(&TrafficConfig {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), to.addresses.ipv4.into()),
-            port: PORT,
+            port: TRAFFIC_PORT,
             rate,
             size: 200,
         })
@@ -176,7 +176,7 @@ impl Rig {
 
     /// Starts sending sequence-numbered UDP packets from member `from` to a multicast group that
     /// member `to` joins.
-    pub fn multicast(
+    pub fn start_multicast(
         &self,
         from: &str,
         to: &str,
@@ -184,12 +184,12 @@ impl Rig {
         rate: u32,
     ) -> Result<Traffic> {
         let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
-        Traffic::start(&Plan {
+        Traffic::start(&TrafficConfig {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), group),
             // Use a separate port per listener, so that it does not count other streams sent to the
             // same multicast group.
-            port: PORT + u16::from(to.addresses.ipv4.octets()[2]),
+            port: TRAFFIC_PORT + u16::from(to.addresses.ipv4.octets()[2]),
             rate,
             // Two packets of this size exceed the link MTU. This checks that a multicast router
             // never receives them merged into one.
@@ -200,7 +200,7 @@ impl Rig {
     /// Returns the primary's name and its status of the first group, waiting for a primary if
     /// necessary.
     pub fn primary(&self) -> Result<(String, GroupStatus)> {
-        let status = self.leader()?;
+        let status = self.wait_for_primary()?;
         let mut groups = status.groups.into_iter();
         let group = groups.find(|group| group.name == self.group());
         let group = group.context("the primary does not list the group in its status")?;
@@ -210,34 +210,34 @@ impl Rig {
     /// Returns the primary's Raft term. An increase indicates an election, which a stall of the
     /// machine can trigger.
     pub fn term(&self) -> Result<u64> {
-        Ok(self.leader()?.term)
+        Ok(self.wait_for_primary()?.term)
     }
 
-    fn leader(&self) -> Result<ServerStatus> {
+    fn wait_for_primary(&self) -> Result<ServerStatus> {
         let group = self.group();
-        Self::wait_for("a primary", LIMIT, || {
+        Self::wait_for("a primary", WAIT_TIMEOUT, || {
             Ok(node_control::primary(&self.lab, &group)?)
         })
     }
 
     /// Returns a member's status from its control socket.
-    pub fn member(&self, name: &str) -> Result<Value> {
+    pub fn member_status(&self, name: &str) -> Result<Value> {
         let node = self.lab.node(name)?;
-        let mut answer = control::status(node);
-        for _ in 0..ASKED_AGAIN {
-            if answer.is_ok() || !node.is_running() {
+        let mut response = control::status(node);
+        for _ in 0..STATUS_RETRIES {
+            if response.is_ok() || !node.is_running() {
                 break;
             }
-            answer = control::status(node);
+            response = control::status(node);
         }
-        Ok(answer?)
+        Ok(response?)
     }
 
     /// Returns the total number of successful registrations of all members.
     pub fn registrations(&self) -> Result<u64> {
         let mut sum = 0;
         for node in self.lab.members() {
-            let status = self.member(&node.name)?;
+            let status = self.member_status(&node.name)?;
             let groups = status["groups"].as_array().into_iter().flatten();
             let counts = groups.filter_map(|group| group["registrations"].as_u64());
             sum += counts.sum::<u64>();
@@ -247,13 +247,13 @@ impl Rig {
 
     /// Calls `poll` until it returns a value. Fails after `timeout` with the last error.
     pub fn wait_for<T>(
-        what: &str,
-        limit: Duration,
-        look: impl FnMut() -> Result<Option<T>>,
+        description: &str,
+        timeout: Duration,
+        poll: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
         // Each status query makes a member run `nft`, so polling without a delay would starve the
         // member.
-        crate::waiting::wait_for(what, limit, Duration::from_millis(50), look)
+        crate::waiting::wait_for(description, timeout, Duration::from_millis(50), poll)
     }
 }
 

@@ -30,8 +30,8 @@ mod world;
 
 use std::time::Duration;
 
-pub use audit::{Rule, Violation};
-pub use injected_bug::Plant;
+pub use audit::{Invariant, Violation};
+pub use injected_bug::InjectedBug;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -42,28 +42,28 @@ pub struct Report {
     pub trace: [u8; 32],
     pub simulated: Duration,
     /// Counts of the scenarios that the run exercised.
-    pub seen: Seen,
+    pub coverage: Coverage,
 }
 
 /// Counters for the scenarios that the simulation should exercise. A counter that stays at zero
 /// across all runs reveals a coverage gap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct Coverage {
     /// Datagrams sent on the simulated network.
     pub datagrams: u64,
     /// Datagrams dropped by the simulated network.
     pub lost: u64,
     /// Datagrams duplicated by the simulated network.
-    pub repeated: u64,
+    pub duplicated: u64,
     pub committed: u64,
     /// Commands that were committed although their proposer saw a failure.
-    pub unknown: u64,
+    pub unacknowledged_commits: u64,
     /// Commands that were appended to the log twice.
     pub proposed_twice: u64,
     /// Leader elections.
     pub elections: u64,
     /// Rekeys retransmitted by a key server other than the original sender.
-    pub resent_by_another: u64,
+    pub resent_by_other_server: u64,
     /// Key servers restarted from their persisted state.
     pub restarts: u64,
     /// Key servers that lost their disk.
@@ -80,7 +80,7 @@ pub struct Seen {
     /// Evictions that a key server reapplied after a restore had removed them from the log.
     pub evictions_repeated: u64,
     /// Simultaneous suspensions of all key servers.
-    pub standstills: u64,
+    pub suspensions: u64,
     pub member_restarts: u64,
     /// Rekeys accepted by members.
     pub rekeys_accepted: u64,
@@ -92,41 +92,44 @@ pub struct Seen {
     pub without_quorum: u64,
     pub evictions: u64,
     /// Packets sent unencrypted because they matched an explicit deny rule.
-    pub clear: u64,
+    pub plaintext: u64,
     pub sealed: u64,
     /// Packets successfully decrypted by their receiver.
     pub opened: u64,
     /// Packets that a member dropped because it had no keys.
-    pub held_back: u64,
+    pub dropped_without_key: u64,
     /// Packets rejected by the anti-replay check.
-    pub replays_refused: u64,
+    pub replays_rejected: u64,
 }
 
-impl Seen {
+impl Coverage {
     /// Returns each counter with its label, for printing and for finding coverage gaps.
     pub fn counts(mut self) -> [(&'static str, u64); 28] {
-        self.table().map(|(name, count)| (name, *count))
+        self.counters_mut().map(|(name, count)| (name, *count))
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: &Self) {
-        for ((_, sum), (_, count)) in self.table().into_iter().zip(other.counts()) {
+    pub fn merge(&mut self, other: &Self) {
+        for ((_, sum), (_, count)) in self.counters_mut().into_iter().zip(other.counts()) {
             *sum += count;
         }
     }
 
-    fn table(&mut self) -> [(&'static str, &mut u64); 28] {
+    fn counters_mut(&mut self) -> [(&'static str, &mut u64); 28] {
         [
             ("datagrams sent", &mut self.datagrams),
             ("datagrams lost", &mut self.lost),
-            ("datagrams duplicated", &mut self.repeated),
+            ("datagrams duplicated", &mut self.duplicated),
             ("commands committed", &mut self.committed),
-            ("commits reported as failed", &mut self.unknown),
+            (
+                "commits reported as failed",
+                &mut self.unacknowledged_commits,
+            ),
             ("commands committed twice", &mut self.proposed_twice),
             ("elections", &mut self.elections),
             (
                 "rekeys resent by another key server",
-                &mut self.resent_by_another,
+                &mut self.resent_by_other_server,
             ),
             ("key servers restarted", &mut self.restarts),
             ("disks lost", &mut self.disks_lost),
@@ -136,32 +139,38 @@ impl Seen {
             ("logs discarded", &mut self.diverged),
             ("keys reset", &mut self.resets),
             ("lost evictions repeated", &mut self.evictions_repeated),
-            ("all key servers suspended", &mut self.standstills),
+            ("all key servers suspended", &mut self.suspensions),
             ("members restarted", &mut self.member_restarts),
             ("rekeys accepted", &mut self.rekeys_accepted),
             ("registrations", &mut self.registrations),
             ("registrations failed", &mut self.failed_registrations),
             ("registrations without a quorum", &mut self.without_quorum),
             ("evictions", &mut self.evictions),
-            ("unencrypted packets matching a deny rule", &mut self.clear),
+            (
+                "unencrypted packets matching a deny rule",
+                &mut self.plaintext,
+            ),
             ("packets sealed", &mut self.sealed),
             ("packets opened", &mut self.opened),
-            ("packets dropped without a key", &mut self.held_back),
-            ("replayed packets rejected", &mut self.replays_refused),
+            (
+                "packets dropped without a key",
+                &mut self.dropped_without_key,
+            ),
+            ("replayed packets rejected", &mut self.replays_rejected),
         ]
     }
 }
 
 /// Runs the simulation for `seed`, optionally with an injected bug. Fails with the first invariant
 /// violation.
-pub fn run(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
-    world::World::new(seed, plant).run()
+pub fn run(seed: u64, bug: Option<InjectedBug>) -> Result<Report, Violation> {
+    world::World::new(seed, bug).run()
 }
 
 /// Simulates 24 hours of a group that encrypts all traffic except an explicit deny, optionally with
 /// an injected bug. Every outgoing datagram is checked.
-pub fn run_day(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
-    world::World::day(seed, plant)
+pub fn run_day(seed: u64, bug: Option<InjectedBug>) -> Result<Report, Violation> {
+    world::World::run_day(seed, bug)
 }
 
 /// The quorum loss scenario for [`run_outage`].
@@ -176,30 +185,30 @@ pub enum Outage {
 
 /// The result of an outage simulation that violated no invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Survived {
+pub struct OutageReport {
     /// The number of rekeys committed during the outage.
     pub rekeys: u64,
     /// The number of registrations served without a quorum.
     pub registered: u64,
     /// The time from the end of the outage until the group converged.
-    pub healed_after: Duration,
+    pub recovery_time: Duration,
 }
 
 /// Simulates a single outage that lasts three TEK lifetimes, during which some members restart.
 ///
 /// Key servers without a quorum must report that role and leave their state unchanged. There must
 /// be at most one primary.
-pub fn run_outage(seed: u64, outage: Outage) -> Result<Survived, Violation> {
-    world::World::survive(seed, outage)
+pub fn run_outage(seed: u64, outage: Outage) -> Result<OutageReport, Violation> {
+    world::World::run_outage(seed, outage)
 }
 
 /// The disruption that [`run_event`] simulates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum Disruption {
     /// All key server hosts and their clocks are suspended for `duration`. Afterwards, a member
     /// restarts.
-    StandStill {
-        time: Duration,
+    Suspend {
+        duration: Duration,
         /// Whether the wall clocks are corrected after resuming.
         corrected: bool,
     },
@@ -211,17 +220,17 @@ pub enum Event {
 
 /// Simulates a single disruption in a group with one-hour keys, and returns the time until the
 /// group converged. Except for a suspension, no packet may be lost in the meantime.
-pub fn run_event(seed: u64, event: Event) -> Result<Duration, Violation> {
-    world::World::meet(seed, event)
+pub fn run_event(seed: u64, event: Disruption) -> Result<Duration, Violation> {
+    world::World::run_event(seed, event)
 }
 
 /// Like [`run`], but passes each event and its time to `listener`, to help debug a violation.
-pub fn run_told(
+pub fn run_traced(
     seed: u64,
-    plant: Option<Plant>,
+    bug: Option<InjectedBug>,
     listener: impl FnMut(Duration, &str) + 'static,
 ) -> Result<Report, Violation> {
-    let mut world = world::World::new(seed, plant);
+    let mut world = world::World::new(seed, bug);
     world.listener = Some(Box::new(listener));
     world.run()
 }

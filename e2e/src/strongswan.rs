@@ -11,7 +11,7 @@ use processes::Daemon;
 use tempfile::TempDir;
 
 /// The timeout for charon to open its control socket.
-const START: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running charon with its own configuration directory and control socket.
 pub struct Charon {
@@ -36,7 +36,7 @@ impl Charon {
         for (name, content) in files {
             fs::write(path.join(name), content)?;
         }
-        let mut command = inside(namespace, path, "/usr/sbin/charon-systemd");
+        let mut command = strongswan_command(namespace, path, "/usr/sbin/charon-systemd");
         let process = Daemon::start(&mut command, &path.join("output.log"))?;
         let mut charon = Self {
             namespace: namespace.to_owned(),
@@ -50,13 +50,13 @@ impl Charon {
 
     /// Runs `swanctl` against this charon and returns its stdout and stderr.
     pub fn swanctl(&self, arguments: &[&str]) -> Result<String> {
-        let output = inside(&self.namespace, self.directory.path(), "swanctl")
+        let output = strongswan_command(&self.namespace, self.directory.path(), "swanctl")
             .args(arguments)
             .args(["--uri", &format!("unix://{}", self.socket().display())])
             .output()
             .context("failed to start swanctl")?;
         let printed = [output.stdout, output.stderr]
-            .map(|octets| String::from_utf8_lossy(&octets).into_owned())
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .concat();
         if !output.status.success() {
             bail!("swanctl {}: {printed}\n{}", arguments.join(" "), self.log());
@@ -74,9 +74,9 @@ impl Charon {
     }
 
     fn wait_for_socket(&mut self) -> Result<()> {
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         while std::os::unix::net::UnixStream::connect(self.socket()).is_err() {
-            if self.process.has_ended() {
+            if self.process.has_exited() {
                 bail!("charon exited: {}", self.log());
             }
             if Instant::now() > deadline {
@@ -96,8 +96,8 @@ impl Drop for Charon {
     }
 }
 
-fn inside(namespace: &str, directory: &Path, program: &str) -> Command {
-    let mut command = processes::inside(namespace, program);
+fn strongswan_command(namespace: &str, directory: &Path, program: &str) -> Command {
+    let mut command = processes::netns_command(namespace, program);
     command
         .env("STRONGSWAN_CONF", directory.join("strongswan.conf"))
         .env("SWANCTL_DIR", directory);

@@ -22,21 +22,21 @@ pub const CANARY: &[u8] = b"getvpn-end-to-end-canary";
 
 /// The socket receive buffer size. It holds several seconds of traffic, so that the test harness
 /// itself drops no packets.
-const BUFFER: usize = 64 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 64 << 20;
 /// The interval at which the sender wakes up to send the packets that are due.
-const TICK: Duration = Duration::from_millis(2);
+const SEND_INTERVAL: Duration = Duration::from_millis(2);
 /// The receiver's read timeout, after which it checks whether the sender has finished.
-const LOOK: Duration = Duration::from_millis(100);
+const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of consecutive read timeouts after which outstanding packets count as lost. A
 /// deadline is not used, because a stall of the machine would make in-flight packets appear lost.
-const LOOKS_IN_VAIN: u32 = 30;
+const MAX_IDLE_READS: u32 = 30;
 /// The maximum number of packets sent to catch up after a late wake-up. The kernel's queue between
 /// two namespaces holds 1,000 packets, so an unlimited burst after a stall would itself cause loss.
-const MOST_AT_ONCE: u128 = 256;
+const MAX_BURST: u128 = 256;
 
 /// The endpoints, rate and packet size of a test stream.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct TrafficConfig {
     /// Namespace and address of the sender.
     pub from: (String, IpAddr),
     /// Namespace and address of the receiver; a group address for multicast.
@@ -52,18 +52,18 @@ pub struct Plan {
 
 /// Delivery statistics of a test stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Report {
+pub struct TrafficReport {
     pub sent: u64,
     pub received: u64,
     /// Packets that failed to send because the member or its firewall dropped them locally.
-    pub refused: u64,
+    pub rejected: u64,
     /// Packets received more than once.
-    pub repeated: u64,
+    pub duplicates: u64,
     /// The longest interval between two consecutively received packets.
-    pub longest_gap: Duration,
+    pub max_gap: Duration,
 }
 
-impl Report {
+impl TrafficReport {
     /// Returns the number of packets that were sent but never received.
     pub fn lost(&self) -> u64 {
         self.sent.saturating_sub(self.received)
@@ -75,7 +75,7 @@ pub struct Traffic {
     progress: Arc<Progress>,
     /// The sender thread, which returns the number of locally rejected packets.
     sender: JoinHandle<io::Result<u64>>,
-    receiver: JoinHandle<io::Result<Received>>,
+    receiver: JoinHandle<io::Result<ReceiveStats>>,
 }
 
 #[derive(Default)]
@@ -87,46 +87,46 @@ struct Progress {
 }
 
 #[derive(Default)]
-struct Received {
+struct ReceiveStats {
     seen: Vec<u64>,
-    repeated: u64,
-    longest_gap: Duration,
+    duplicates: u64,
+    max_gap: Duration,
 }
 
 impl Traffic {
     /// Starts the stream. The receiver is bound before the first packet is sent.
-    pub fn start(plan: &Plan) -> Result<Self> {
-        let to = SocketAddr::new(plan.to.1, plan.port);
-        let receiving = socket_in(&plan.to.0, listen_address(to))?;
-        if plan.to.1.is_multicast() {
-            join(&receiving, plan.to.1)?;
+    pub fn start(config: &TrafficConfig) -> Result<Self> {
+        let to = SocketAddr::new(config.to.1, config.port);
+        let receiving = bind_in_namespace(&config.to.0, listen_address(to))?;
+        if config.to.1.is_multicast() {
+            join_multicast(&receiving, config.to.1)?;
         }
         // For multicast, bind to the wildcard address so that the routing table is used. A socket
         // bound to a specific address sends directly through that address's interface, and the
         // firewall then drops the packets.
-        let from = if plan.to.1.is_multicast() {
-            unspecified_like(plan.to.1)
+        let from = if config.to.1.is_multicast() {
+            unspecified_like(config.to.1)
         } else {
-            plan.from.1
+            config.from.1
         };
-        let sending = socket_in(&plan.from.0, SocketAddr::new(from, 0))?;
-        if plan.to.1.is_multicast() {
+        let sending = bind_in_namespace(&config.from.0, SocketAddr::new(from, 0))?;
+        if config.to.1.is_multicast() {
             SockRef::from(&sending)
                 .set_multicast_ttl_v4(16)
                 .context("failed to set the multicast TTL")?;
         }
-        receiving.set_read_timeout(Some(LOOK))?;
+        receiving.set_read_timeout(Some(READ_TIMEOUT))?;
         let progress = Arc::new(Progress::default());
         let receiver = {
             let progress = Arc::clone(&progress);
             std::thread::spawn(move || receive(&receiving, &progress))
         };
         let sender = {
-            let (progress, plan) = (Arc::clone(&progress), plan.clone());
+            let (progress, config) = (Arc::clone(&progress), config.clone());
             std::thread::spawn(move || {
-                let refused = send(&sending, to, &plan, &progress);
+                let rejected = send(&sending, to, &config, &progress);
                 progress.finished.store(true, Ordering::Release);
-                refused
+                rejected
             })
         };
         Ok(Self {
@@ -155,31 +155,31 @@ impl Traffic {
     }
 
     /// Stops sending, waits for in-flight packets and returns the statistics.
-    pub fn stop(self) -> Result<Report> {
+    pub fn stop(self) -> Result<TrafficReport> {
         self.progress.stop.store(true, Ordering::Release);
-        let refused = self.sender.join();
-        let refused = refused.map_err(|_| anyhow!("the sender panicked"))??;
+        let rejected = self.sender.join();
+        let rejected = rejected.map_err(|_| anyhow!("the sender panicked"))??;
         let received = self.receiver.join();
         let received = received.map_err(|_| anyhow!("the receiver panicked"))??;
-        Ok(Report {
+        Ok(TrafficReport {
             sent: self.progress.sent.load(Ordering::Relaxed),
-            refused,
+            rejected,
             received: self.progress.received.load(Ordering::Relaxed),
-            repeated: received.repeated,
-            longest_gap: received.longest_gap,
+            duplicates: received.duplicates,
+            max_gap: received.max_gap,
         })
     }
 }
 
 /// Binds a UDP socket in network namespace `name`, using a short-lived thread that enters the
 /// namespace.
-fn socket_in(name: &str, address: SocketAddr) -> Result<UdpSocket> {
-    let socket = namespace::inside(name, || Ok(UdpSocket::bind(address)))?;
+fn bind_in_namespace(name: &str, address: SocketAddr) -> Result<UdpSocket> {
+    let socket = namespace::run_in(name, || Ok(UdpSocket::bind(address)))?;
     let socket = socket.with_context(|| format!("failed to bind {address} in {name}"))?;
     // Try `SO_RCVBUFFORCE` first. It requires root, but unlike `SO_RCVBUF` it is not capped by the
     // system limit.
-    setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
-        .or_else(|_| SockRef::from(&socket).set_recv_buffer_size(BUFFER))
+    setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+        .or_else(|_| SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_SIZE))
         .context("failed to set the receive buffer size")?;
     Ok(socket)
 }
@@ -198,7 +198,7 @@ fn unspecified_like(address: IpAddr) -> IpAddr {
     }
 }
 
-fn join(socket: &UdpSocket, group: IpAddr) -> Result<()> {
+fn join_multicast(socket: &UdpSocket, group: IpAddr) -> Result<()> {
     match group {
         IpAddr::V4(group) => socket.join_multicast_v4(&group, &std::net::Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(group) => socket.join_multicast_v6(&group, 0),
@@ -208,17 +208,22 @@ fn join(socket: &UdpSocket, group: IpAddr) -> Result<()> {
 
 /// Sends packets at the configured rate until stopped. After a late wake-up, it catches up by at
 /// most [`MAX_BURST`] packets.
-fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) -> io::Result<u64> {
-    let mut packet = vec![0; plan.size.max(CANARY.len() + 8)];
+fn send(
+    socket: &UdpSocket,
+    to: SocketAddr,
+    config: &TrafficConfig,
+    progress: &Progress,
+) -> io::Result<u64> {
+    let mut packet = vec![0; config.size.max(CANARY.len() + 8)];
     packet[..CANARY.len()].copy_from_slice(CANARY);
     let start = Instant::now();
-    let (mut next, mut refused) = (0_u64, 0_u64);
-    let mut given_up = 0_u128;
+    let (mut next, mut rejected) = (0_u64, 0_u64);
+    let mut skipped = 0_u128;
     while !progress.stop.load(Ordering::Acquire) {
-        let all = start.elapsed().as_micros() * u128::from(plan.rate) / 1_000_000;
-        let behind = all.saturating_sub(given_up + u128::from(next));
-        given_up += behind.saturating_sub(MOST_AT_ONCE);
-        for _ in 0..behind.min(MOST_AT_ONCE) {
+        let due = start.elapsed().as_micros() * u128::from(config.rate) / 1_000_000;
+        let behind = due.saturating_sub(skipped + u128::from(next));
+        skipped += behind.saturating_sub(MAX_BURST);
+        for _ in 0..behind.min(MAX_BURST) {
             // Count the packet before sending it, so that the received count never exceeds the sent
             // count.
             progress.sent.store(next + 1, Ordering::Relaxed);
@@ -226,23 +231,23 @@ fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) ->
             match socket.send_to(&packet, to) {
                 Ok(_) => {}
                 // The member's firewall causes these errors. The packet counts as sent and lost.
-                Err(error) if is_refusal(&error) => refused += 1,
+                Err(error) if is_rejection(&error) => rejected += 1,
                 Err(error) => return Err(error),
             }
             next += 1;
         }
-        std::thread::sleep(TICK);
+        std::thread::sleep(SEND_INTERVAL);
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 /// Returns whether `error` is a read timeout.
-pub(crate) fn is_late(error: &io::Error) -> bool {
+pub(crate) fn is_timeout(error: &io::Error) -> bool {
     use io::ErrorKind::{TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut)
 }
 
-fn is_refusal(error: &io::Error) -> bool {
+fn is_rejection(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::PermissionDenied
@@ -253,52 +258,52 @@ fn is_refusal(error: &io::Error) -> bool {
     ) || error.raw_os_error() == Some(nix::errno::Errno::ENOBUFS as i32)
 }
 
-fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<Received> {
+fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<ReceiveStats> {
     let mut packet = vec![0; 65_536];
-    let mut received = Received::default();
+    let mut received = ReceiveStats::default();
     let mut last: Option<Instant> = None;
-    let (mut distinct, mut in_vain) = (0, 0);
+    let (mut distinct, mut idle_reads) = (0, 0);
     loop {
         match socket.recv(&mut packet) {
             Ok(length) => {
                 let now = Instant::now();
                 if let Some(last) = last {
-                    received.longest_gap = received.longest_gap.max(now - last);
+                    received.max_gap = received.max_gap.max(now - last);
                 }
                 last = Some(now);
-                in_vain = 0;
-                if let Some(number) = number(&packet[..length]) {
-                    if mark(&mut received.seen, number) {
+                idle_reads = 0;
+                if let Some(number) = parse_sequence_number(&packet[..length]) {
+                    if mark_seen(&mut received.seen, number) {
                         distinct += 1;
                         progress.received.store(distinct, Ordering::Relaxed);
                     } else {
-                        received.repeated += 1;
+                        received.duplicates += 1;
                     }
                 }
             }
-            Err(error) if is_late(&error) => {
-                in_vain += u32::from(progress.finished.load(Ordering::Acquire));
+            Err(error) if is_timeout(&error) => {
+                idle_reads += u32::from(progress.finished.load(Ordering::Acquire));
             }
             // Ignore an ICMP error caused by an earlier packet and keep reading.
-            Err(error) if is_refusal(&error) => {}
+            Err(error) if is_rejection(&error) => {}
             Err(error) => return Err(error),
         }
         if progress.finished.load(Ordering::Acquire) {
             let complete = distinct >= progress.sent.load(Ordering::Relaxed);
-            if complete || in_vain >= LOOKS_IN_VAIN {
+            if complete || idle_reads >= MAX_IDLE_READS {
                 return Ok(received);
             }
         }
     }
 }
 
-fn number(packet: &[u8]) -> Option<u64> {
+fn parse_sequence_number(packet: &[u8]) -> Option<u64> {
     let rest = packet.strip_prefix(CANARY)?;
     Some(u64::from_be_bytes(rest.get(..8)?.try_into().ok()?))
 }
 
 /// Marks a sequence number in the `seen` bitmap. Returns `false` if it was already marked.
-fn mark(seen: &mut Vec<u64>, number: u64) -> bool {
+fn mark_seen(seen: &mut Vec<u64>, number: u64) -> bool {
     let Ok(word) = usize::try_from(number / 64) else {
         return false;
     };

@@ -7,21 +7,24 @@ use anyhow::{Result, bail};
 /// Calls `poll` every `interval` until it returns a value. Fails after `timeout` with the last
 /// error.
 pub(crate) fn wait_for<T>(
-    what: &str,
-    limit: Duration,
-    pause: Duration,
-    mut look: impl FnMut() -> Result<Option<T>>,
+    description: &str,
+    timeout: Duration,
+    interval: Duration,
+    mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     loop {
-        let last = match look() {
+        let last_error = match poll() {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => "not yet".to_owned(),
             Err(error) => format!("{error:#}"),
         };
         if Instant::now() > deadline {
-            bail!("waited {} s for {what}: {last}", limit.as_secs());
+            bail!(
+                "waited {} s for {description}: {last_error}",
+                timeout.as_secs()
+            );
         }
-        std::thread::sleep(pause);
+        std::thread::sleep(interval);
     }
 }

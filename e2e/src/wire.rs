@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use testbed::capture::{Classifier, Kind, LiveCapture, Packet, protocol};
+use testbed::capture::{Classifier, LiveCapture, Packet, PacketKind, protocol};
 use testbed::state::Lab;
 
 /// The NAT-T port, on which the non-ESP marker distinguishes IKE from ESP.
@@ -11,7 +11,7 @@ const NAT_TRAVERSAL_PORT: u16 = 4500;
 
 /// A packet captured as it entered the core network from the sending node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct CapturedPacket {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub protocol: u8,
@@ -22,17 +22,19 @@ pub struct Seen {
     /// Exchange type of an IKE message.
     pub exchange: Option<u8>,
     /// The TCP payload length in bytes.
-    pub tcp_octets: usize,
+    pub tcp_payload_len: usize,
 }
 
-impl Seen {
+impl CapturedPacket {
     /// Parses a captured frame. Returns `None` if it is not an IP packet.
-    fn read(classifier: &Classifier, frame: &[u8]) -> Option<Self> {
+    fn parse(classifier: &Classifier, frame: &[u8]) -> Option<Self> {
         let packet = Packet::parse(frame)?;
         let kind = classifier.classify(&packet);
-        let exchange = (kind == Kind::Ike).then(|| exchange(&packet)).flatten();
+        let exchange = (kind == PacketKind::Ike)
+            .then(|| ike_exchange_type(&packet))
+            .flatten();
         let tcp_header = || {
-            let words = packet.payload.get(12).map_or(0, |octet| octet >> 4);
+            let words = packet.payload.get(12).map_or(0, |byte| byte >> 4);
             usize::from(words) * 4
         };
         Some(Self {
@@ -40,9 +42,9 @@ impl Seen {
             destination: packet.destination,
             protocol: packet.protocol,
             ports: packet.ports(),
-            esp: matches!(kind, Kind::Esp { .. }),
+            esp: matches!(kind, PacketKind::Esp { .. }),
             exchange,
-            tcp_octets: if packet.protocol == protocol::TCP {
+            tcp_payload_len: if packet.protocol == protocol::TCP {
                 packet.payload.len().saturating_sub(tcp_header())
             } else {
                 0
@@ -58,32 +60,32 @@ impl Seen {
 
 /// Returns the exchange type of an IKE message (RFC 7296 §3.1), skipping the non-ESP marker if
 /// present.
-fn exchange(packet: &Packet<'_>) -> Option<u8> {
+fn ike_exchange_type(packet: &Packet<'_>) -> Option<u8> {
     let (source, destination) = packet.ports()?;
-    let marked = [source, destination].contains(&NAT_TRAVERSAL_PORT);
-    let at = if marked { 4 + 18 } else { 18 };
-    packet.udp_payload()?.get(at).copied()
+    let has_marker = [source, destination].contains(&NAT_TRAVERSAL_PORT);
+    let offset = if has_marker { 4 + 18 } else { 18 };
+    packet.udp_payload()?.get(offset).copied()
 }
 
 /// A running capture that records every packet.
-pub struct Recording(LiveCapture<Vec<Seen>>);
+pub struct Recording(LiveCapture<Vec<CapturedPacket>>);
 
 impl Recording {
     /// Starts recording. The capture is active when this function returns.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
         let classifier = Classifier::new(lab);
         let core = lab.lab_name().core_namespace();
-        let live = LiveCapture::start(&core, Vec::new(), move |seen, frame| {
-            seen.extend(Seen::read(&classifier, frame.bytes));
+        let live = LiveCapture::start(&core, Vec::new(), move |packets, frame| {
+            packets.extend(CapturedPacket::parse(&classifier, frame.bytes));
             Ok(())
         })?;
         Ok(Self(live))
     }
 
     /// Stops recording and returns the captured packets. Fails if the capture dropped any.
-    pub fn finish(self) -> anyhow::Result<Vec<Seen>> {
-        let (seen, dropped) = self.0.finish()?;
+    pub fn finish(self) -> anyhow::Result<Vec<CapturedPacket>> {
+        let (packets, dropped) = self.0.finish()?;
         anyhow::ensure!(dropped == 0, "the capture missed {dropped} packets");
-        Ok(seen)
+        Ok(packets)
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::config::NetworkConfig;
 use crate::datapath::remove_diversion;
-use crate::firewall::Guard;
+use crate::firewall::Firewall;
 use crate::network::Network;
 use crate::runner::RunError;
 use crate::{network_policies, tables};
@@ -20,7 +20,7 @@ pub(crate) async fn remove(
     network.remove().await?;
     network.remove_device().await?;
     network_policies::remove(name)?;
-    Guard::remove(name)?;
+    Firewall::remove(name)?;
     tables::remove(name)?;
     Ok(remove_diversion(name)?)
 }

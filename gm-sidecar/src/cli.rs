@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use crds::pod as place;
+use crds::pod as pod_layout;
 use runtime::logging::LogArguments;
 
 use crate::pod::probe::Probe;
-use crate::reach::Means;
+use crate::reach::ProbeKind;
 
 /// Group member: encrypts the traffic of a pod, gateway or VM.
 #[derive(Debug, Parser)]
@@ -65,8 +65,8 @@ pub struct ReachArguments {
     pub address: IpAddr,
     /// Protocol to test. With TCP a refused connection counts as a response; with UDP the host must
     /// run the same test at the same time
-    #[arg(long, value_enum, default_value_t = Means::Tcp)]
-    pub protocol: Means,
+    #[arg(long, value_enum, default_value_t = ProbeKind::Tcp)]
+    pub protocol: ProbeKind,
     /// Port of the host
     #[arg(long, default_value_t = 9)]
     pub port: u16,
@@ -122,7 +122,7 @@ pub struct ProbeArguments {
 
 /// Returns the control socket path of a pod's member.
 fn default_socket() -> PathBuf {
-    PathBuf::from(place::STATE_DIRECTORY).join(place::CONTROL_SOCKET_FILE)
+    PathBuf::from(pod_layout::STATE_DIRECTORY).join(pod_layout::CONTROL_SOCKET_FILE)
 }
 
 /// Arguments of `run`.
@@ -158,7 +158,7 @@ pub struct CheckArguments {
 /// Arguments that select a running member.
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
-pub struct Which {
+pub struct MemberArgs {
     /// Configuration file that specifies the control socket
     #[arg(
         long,
@@ -178,7 +178,7 @@ pub struct Which {
 pub struct ReregisterArguments {
     /// Member to re-register
     #[command(flatten)]
-    pub which: Which,
+    pub which: MemberArgs,
     /// Discard keys and policy first; until a key server admits it, the member behaves as it did
     /// before its first registration
     #[arg(long)]
@@ -191,15 +191,15 @@ pub struct ReregisterArguments {
 pub struct StatusArguments {
     /// Member to query
     #[command(flatten)]
-    pub which: Which,
+    pub which: MemberArgs,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
-    pub output: Output,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 /// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// Human-readable text.
     #[default]
     Table,
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn run_is_what_happens_without_a_command() {
+    fn run_is_the_default_command() {
         let cli = Cli::try_parse_from(["gm-sidecar", "--config", "m.yaml"]).expect("valid");
         assert!(cli.command.is_none());
         assert_eq!(cli.run.config, Some(PathBuf::from("m.yaml")));

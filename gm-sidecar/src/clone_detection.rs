@@ -9,74 +9,74 @@ use std::time::Duration;
 
 use gm_core::member::GroupMember;
 use runtime::clock;
-use runtime::suspension::Clocks;
+use runtime::suspension::ClockSnapshot;
 use runtime::vm_generation::VmGeneration;
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// Interval between checks for a clock jump.
-const LOOK: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum divergence of the clocks between two checks that counts as a suspension.
-const APART: Duration = Duration::from_secs(1);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sign {
+pub enum CloneEvent {
     /// The VM was cloned or restored from a snapshot.
-    Copied,
+    Cloned,
     /// The machine was suspended for this duration and may be a clone.
-    StoodStill(Duration),
+    Suspended(Duration),
 }
 
-impl Sign {
+impl CloneEvent {
     /// Logs the event and passes it to `member`.
-    pub fn tell(self, member: &mut GroupMember) {
+    pub fn notify(self, member: &mut GroupMember) {
         match self {
-            Self::Copied => {
+            Self::Cloned => {
                 tracing::warn!(
                     "this machine was restored from a snapshot or cloned; its old keys are not used for sending"
                 );
                 member.handle_clone(clock::now());
             }
-            Self::StoodStill(time) => {
+            Self::Suspended(time) => {
                 tracing::warn!(
                     seconds = time.as_secs(),
                     "this machine was suspended, or its clock was set"
                 );
-                member.handle_standstill(clock::now());
+                member.handle_suspension(clock::now());
             }
         }
     }
 }
 
-pub struct Signs {
+pub struct CloneDetector {
     generation: VmGeneration,
-    clocks: Clocks,
-    looks: Interval,
+    clocks: ClockSnapshot,
+    check_interval: Interval,
 }
 
-impl Signs {
+impl CloneDetector {
     /// Starts watching the VM generation ID and the clocks. Requires a tokio runtime.
     pub fn open() -> Self {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_interval = tokio::time::interval(CLOCK_CHECK_INTERVAL);
+        check_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             generation: VmGeneration::watch(),
-            clocks: Clocks::read(),
-            looks,
+            clocks: ClockSnapshot::read(),
+            check_interval,
         }
     }
 
     /// Waits for the next clone or suspension event. Cancel-safe.
-    pub async fn next(&mut self) -> Sign {
+    pub async fn next(&mut self) -> CloneEvent {
         loop {
             tokio::select! {
-                () = self.generation.changed() => return Sign::Copied,
-                _ = self.looks.tick() => {
-                    let clocks = Clocks::read();
-                    let stood = clocks.stood_since(&self.clocks);
+                () = self.generation.changed() => return CloneEvent::Cloned,
+                _ = self.check_interval.tick() => {
+                    let clocks = ClockSnapshot::read();
+                    let suspended_for = clocks.suspended_since(&self.clocks);
                     self.clocks = clocks;
-                    if stood >= APART {
-                        return Sign::StoodStill(stood);
+                    if suspended_for >= SUSPENSION_THRESHOLD {
+                        return CloneEvent::Suspended(suspended_for);
                     }
                 }
             }
@@ -90,16 +90,16 @@ mod tests {
     use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_KOBJECT_UEVENT};
 
     use super::*;
-    use crate::test_netns::in_own_network;
+    use crate::test_netns::in_new_netns;
 
     /// Broadcasts a uevent in this network namespace. The kernel allows the namespace's
     /// administrator to do so.
-    fn send(lines: &[&str]) {
-        let text: Vec<u8> = lines
+    fn send_uevent(lines: &[&str]) {
+        let payload: Vec<u8> = lines
             .iter()
             .flat_map(|line| [line.as_bytes(), &[0]].concat())
             .collect();
-        let length = u32::try_from(16 + text.len()).expect("a short event");
+        let length = u32::try_from(16 + payload.len()).expect("a short event");
         // Netlink header: length, a type outside the reserved control range, `NLM_F_REQUEST`,
         // sequence 1, port 0.
         let mut message = length.to_ne_bytes().to_vec();
@@ -107,7 +107,7 @@ mod tests {
         message.extend(1_u16.to_ne_bytes());
         message.extend(1_u32.to_ne_bytes());
         message.extend(0_u32.to_ne_bytes());
-        message.extend(text);
+        message.extend(payload);
         let socket = Socket::new(NETLINK_KOBJECT_UEVENT).expect("a socket");
         let kernel = SocketAddr::new(0, 0);
         socket.send_to(&message, &kernel, 0).expect("sent");
@@ -115,29 +115,29 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn the_kernels_word_that_the_machine_is_a_copy_is_heard_and_nothing_else_is_taken_for_it() {
-        in_own_network(|| {
+    fn detects_vmgenid_uevent_and_ignores_others() {
+        in_new_netns(|| {
             let runtime = crate::test_netns::runtime();
             runtime.block_on(async {
-                let mut signs = Signs::open();
+                let mut detector = CloneDetector::open();
                 let name = "change@/devices/platform/vmgenid";
-                send(&[name, "ACTION=change", "OLD=NEW_VMGENID=1"]);
-                send(&[name, "ACTION=change", "NEW_VMGENID=1"]);
-                assert_eq!(signs.next().await, Sign::Copied);
-                assert_eq!(signs.generation.changed().now_or_never(), None);
+                send_uevent(&[name, "ACTION=change", "OLD=NEW_VMGENID=1"]);
+                send_uevent(&[name, "ACTION=change", "NEW_VMGENID=1"]);
+                assert_eq!(detector.next().await, CloneEvent::Cloned);
+                assert_eq!(detector.generation.changed().now_or_never(), None);
             });
         });
     }
 
     #[test]
-    fn clocks_that_come_apart_are_a_sign() {
+    fn detects_clock_jump_as_suspension() {
         let runtime = crate::test_netns::runtime();
         runtime.block_on(async {
-            let mut signs = Signs::open();
-            signs.clocks.wall -= Duration::from_secs(15);
-            let sign = signs.next().await;
-            let Sign::StoodStill(time) = sign else {
-                panic!("{sign:?}");
+            let mut detector = CloneDetector::open();
+            detector.clocks.wall -= Duration::from_secs(15);
+            let event = detector.next().await;
+            let CloneEvent::Suspended(time) = event else {
+                panic!("{event:?}");
             };
             assert!(time >= Duration::from_secs(14), "{time:?}");
         });

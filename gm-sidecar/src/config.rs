@@ -13,13 +13,13 @@ pub use crds::member_config::{
     AuthenticationConfig, FailureMode, GroupConfig, IdentityConfig, IdentityKind, KeyProtocol,
     LocalBypass, MemberDirection, NatTraversal, NetworkConfig,
 };
-use crds::member_config::{Complaint, MemberConfig};
+use crds::member_config::{InvalidField, MemberConfig};
 use gikev2::exchange::proposal::{IkeProposal, UnknownProposal};
 use gm_core::sad::Queues;
 use gm_core::spd::Selector;
 use zeroize::Zeroizing;
 
-pub use fallback::Remains;
+pub use fallback::FallbackRules;
 pub(crate) use flow::selectors;
 
 use crate::datapath::MulticastCopies;
@@ -27,7 +27,7 @@ use crate::datapath::MulticastCopies;
 /// Validated member configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    said: MemberConfig,
+    inner: MemberConfig,
     /// Base directory for relative paths.
     pub base: PathBuf,
 }
@@ -36,13 +36,13 @@ impl Deref for Config {
     type Target = MemberConfig;
 
     fn deref(&self) -> &MemberConfig {
-        &self.said
+        &self.inner
     }
 }
 
 impl DerefMut for Config {
     fn deref_mut(&mut self) -> &mut MemberConfig {
-        &mut self.said
+        &mut self.inner
     }
 }
 
@@ -73,21 +73,21 @@ pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
 /// Returns the IKE proposals for registering with `group`. Errors: Fails on the first unknown
 /// proposal. The message describes the supported proposals.
 pub(crate) fn proposals(group: &GroupConfig) -> Result<Vec<IkeProposal>, String> {
-    let Some(texts) = &group.proposals else {
+    let Some(names) = &group.proposals else {
         return Ok(IkeProposal::DEFAULT.to_vec());
     };
-    let known = |text: &String| {
-        let unknown = |unknown: UnknownProposal| format!("`{text}`: {unknown}");
-        text.parse().map_err(unknown)
+    let parse_proposal = |name: &String| {
+        let unknown = |unknown: UnknownProposal| format!("`{name}`: {unknown}");
+        name.parse().map_err(unknown)
     };
-    texts.iter().map(known).collect()
+    names.iter().map(parse_proposal).collect()
 }
 
-fn check(said: &MemberConfig) -> Result<(), Complaint> {
-    said.check()?;
-    for (index, group) in said.groups.iter().enumerate() {
+fn validate(config: &MemberConfig) -> Result<(), InvalidField> {
+    config.check()?;
+    for (index, group) in config.groups.iter().enumerate() {
         proposals(group)
-            .map_err(|problem| Complaint::new(format!("groups[{index}].proposals"), problem))?;
+            .map_err(|problem| InvalidField::new(format!("groups[{index}].proposals"), problem))?;
     }
     Ok(())
 }
@@ -102,19 +102,19 @@ impl Config {
 
     /// Parses and validates `text`. `path` is used only in error messages.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let said = runtime::yaml::parse(text).map_err(|error| ConfigError::new(path, error))?;
-        check(&said).map_err(|Complaint { field, problem }| {
+        let inner = runtime::yaml::parse(text).map_err(|error| ConfigError::new(path, error))?;
+        validate(&inner).map_err(|InvalidField { field, problem }| {
             ConfigError::new(path, format!("{field}: {problem}"))
         })?;
         Ok(Self {
-            said,
+            inner,
             base: PathBuf::new(),
         })
     }
 
     pub fn control_socket(&self) -> PathBuf {
-        let named = self.said.control_socket.clone();
-        named.unwrap_or_else(|| PathBuf::from(format!("/run/getvpn/{}.sock", self.name)))
+        let configured = self.inner.control_socket.clone();
+        configured.unwrap_or_else(|| PathBuf::from(format!("/run/getvpn/{}.sock", self.name)))
     }
 
     /// Resolves `file` against the configuration's directory if the path is relative.
@@ -151,7 +151,7 @@ impl Config {
 
     /// Returns the flows allowed in plaintext before registration: every group's bypass flows (with
     /// `localBypass: Include`), followed by `allowClear`.
-    pub fn clear_before_registration(&self) -> Vec<Selector> {
+    pub fn plaintext_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),
             LocalBypass::Exclude => &[],

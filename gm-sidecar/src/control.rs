@@ -42,7 +42,7 @@ pub enum Command {
         /// registered.
         fresh: bool,
         /// Reply channel for the number of groups that will re-register.
-        answer: oneshot::Sender<usize>,
+        reply: oneshot::Sender<usize>,
     },
 }
 
@@ -58,28 +58,28 @@ struct Reregister {
 /// Binds the control socket with mode 0600, replacing a stale socket file. Errors: Returns the OS
 /// error with the path added. Also fails if another process is listening on the socket.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
-    let explain = |error: io::Error| {
+    let with_path = |error: io::Error| {
         io::Error::new(
             error.kind(),
             format!("controlSocket: {}: {error}", path.display()),
         )
     };
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(explain)?;
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory).map_err(with_path)?;
     }
     if let Ok(metadata) = std::fs::symlink_metadata(path) {
         if !metadata.file_type().is_socket() {
-            return Err(explain(io::Error::other("exists but is not a socket")));
+            return Err(with_path(io::Error::other("exists but is not a socket")));
         }
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
-            return Err(explain(io::Error::other(
+            return Err(with_path(io::Error::other(
                 "another process is listening on this socket; is this member running already?",
             )));
         }
-        std::fs::remove_file(path).map_err(explain)?;
+        std::fs::remove_file(path).map_err(with_path)?;
     }
-    let listener = UnixListener::bind(path).map_err(explain)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(explain)?;
+    let listener = UnixListener::bind(path).map_err(with_path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(with_path)?;
     Ok(listener)
 }
 
@@ -92,11 +92,11 @@ pub async fn serve(
     trigger: Trigger,
     mut shutdown: Shutdown,
 ) -> io::Result<()> {
-    let endpoint = Endpoint { commands, trigger };
+    let endpoint = HandlerState { commands, trigger };
     let router = Router::new()
         .route("/v1/status", get(status))
         .route("/v1/reregister", post(reregister))
-        .route("/v1/shutdown", post(end))
+        .route("/v1/shutdown", post(request_shutdown))
         .with_state(endpoint)
         .merge(runtime::observability::router(health, registry));
     axum::serve(listener, router)
@@ -105,20 +105,23 @@ pub async fn serve(
 }
 
 #[derive(Clone)]
-struct Endpoint {
+struct HandlerState {
     commands: mpsc::Sender<Command>,
     trigger: Trigger,
 }
 
-impl Endpoint {
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
-        let (sender, answer) = oneshot::channel();
+impl HandlerState {
+    async fn send_command<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
+        let (sender, reply) = oneshot::channel();
         self.commands.send(command(sender)).await.ok()?;
-        answer.await.ok()
+        reply.await.ok()
     }
 }
 
-fn ending() -> Response {
+fn shutting_down_response() -> Response {
     (
         StatusCode::SERVICE_UNAVAILABLE,
         "the member is shutting down\n",
@@ -126,14 +129,14 @@ fn ending() -> Response {
         .into_response()
 }
 
-async fn status(State(endpoint): State<Endpoint>) -> Response {
-    match endpoint.ask(Command::Status).await {
+async fn status(State(endpoint): State<HandlerState>) -> Response {
+    match endpoint.send_command(Command::Status).await {
         Some(report) => Json(report).into_response(),
-        None => ending(),
+        None => shutting_down_response(),
     }
 }
 
-async fn reregister(State(endpoint): State<Endpoint>, body: Bytes) -> Response {
+async fn reregister(State(endpoint): State<HandlerState>, body: Bytes) -> Response {
     let request = if body.is_empty() {
         Ok(Reregister::default())
     } else {
@@ -145,19 +148,19 @@ async fn reregister(State(endpoint): State<Endpoint>, body: Bytes) -> Response {
             return (StatusCode::BAD_REQUEST, format!("body: {error}\n")).into_response();
         }
     };
-    let asked = endpoint.ask(|answer| Command::Reregister {
+    let response = endpoint.send_command(|reply| Command::Reregister {
         group_id,
         fresh,
-        answer,
+        reply,
     });
-    match asked.await {
+    match response.await {
         Some(0) => (StatusCode::NOT_FOUND, "no such group\n").into_response(),
         Some(groups) => Json(serde_json::json!({ "groups": groups })).into_response(),
-        None => ending(),
+        None => shutting_down_response(),
     }
 }
 
-async fn end(State(endpoint): State<Endpoint>) -> Response {
+async fn request_shutdown(State(endpoint): State<HandlerState>) -> Response {
     endpoint.trigger.fire();
     (StatusCode::ACCEPTED, "ending\n").into_response()
 }

@@ -11,7 +11,7 @@ use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
-use gm_core::member::{GdoiNames, GroupSettings, Protocol, Timing};
+use gm_core::member::{GdoiIdentities, GroupSettings, Protocol, Timing};
 use runtime::pem;
 use zeroize::Zeroizing;
 
@@ -21,7 +21,7 @@ use crate::config::{
 };
 
 /// Minimum length of a pre-shared key, in bytes.
-const SHORTEST_KEY: usize = 16;
+const MIN_PSK_LEN: usize = 16;
 
 /// Loads the settings and credential files of every group in `config`. Errors: Returns a
 /// [`ConfigError`] for the first unusable file.
@@ -29,50 +29,54 @@ pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError
     config
         .groups
         .iter()
-        .map(|group| settings(config, group))
+        .map(|group| load_group(config, group))
         .collect()
 }
 
 /// Validates the member's certificates against its own trust anchors at `unix_time` (seconds) and
 /// returns the errors by group ID. A key server that trusts more CAs may still accept the
 /// certificates.
-pub fn doubts(groups: &[GroupSettings], unix_time: u64) -> Vec<(u32, CertificateError)> {
-    let doubt = |group: &GroupSettings| match &group.credentials {
+pub fn certificate_warnings(
+    groups: &[GroupSettings],
+    unix_time: u64,
+) -> Vec<(u32, CertificateError)> {
+    let validate = |group: &GroupSettings| match &group.credentials {
         Credentials::Certificate(own) => {
-            let error = own.as_seen_by_peers(unix_time).err()?;
+            let error = own.verify_own_chain(unix_time).err()?;
             Some((group.group_id, error))
         }
         Credentials::PreSharedKey(_) => None,
     };
-    groups.iter().filter_map(doubt).collect()
+    groups.iter().filter_map(validate).collect()
 }
 
-fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, ConfigError> {
+fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, ConfigError> {
     let authentication = &group.authentication;
-    let named = group.identity.as_ref().unwrap_or(&config.identity);
-    let mut identity = identification(named);
+    let configured_identity = group.identity.as_ref().unwrap_or(&config.identity);
+    let mut identity = identification(configured_identity);
     let mut gdoi_certificate = None;
     let credentials = match (
         &authentication.pre_shared_key_file,
         &authentication.certificate,
     ) {
         (_, Some(files)) => {
-            let (own, key) = certificate(config, files)?;
+            let (own, key) = load_certificate_credentials(config, files)?;
             let chain_file = config.resolve(&files.chain_file);
             let unusable = |error: &dyn Display| ConfigError::new(&chain_file, error);
-            if named.kind == IdentityKind::DistinguishedName {
+            if configured_identity.kind == IdentityKind::DistinguishedName {
                 identity = own.distinguished_name().map_err(|error| unusable(&error))?;
             }
-            own.can_prove(&identity).map_err(|error| unusable(&error))?;
+            own.check_identity(&identity)
+                .map_err(|error| unusable(&error))?;
             if group.protocol == KeyProtocol::Gdoi {
-                let made = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
+                let result = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
                 let problem = "GDOI needs an RSA key of at least 2048 bits";
                 let unusable = |_| ConfigError::new(&config.resolve(&files.key_file), problem);
-                gdoi_certificate = Some(made.map_err(unusable)?);
+                gdoi_certificate = Some(result.map_err(unusable)?);
             }
             Credentials::Certificate(own)
         }
-        (Some(file), None) => pre_shared_key(&config.resolve(file))?,
+        (Some(file), None) => load_pre_shared_key(&config.resolve(file))?,
         (None, None) => {
             // Unreachable: configuration validation requires credentials.
             let problem = "no pre-shared key or certificate is configured";
@@ -103,7 +107,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Confi
 fn protocol(group: &GroupConfig) -> Protocol {
     match group.protocol {
         KeyProtocol::GIkev2 => Protocol::GIkev2,
-        KeyProtocol::Gdoi => Protocol::Gdoi(GdoiNames {
+        KeyProtocol::Gdoi => Protocol::Gdoi(GdoiIdentities {
             group: match group.group_address {
                 Some(address) => Identification::address(address.into()),
                 None => Identification::group(group.group_id),
@@ -134,27 +138,28 @@ fn pattern(identity: &IdentityConfig) -> IdentityPattern {
     IdentityPattern::new(id_type(identity.kind), identity.value.as_bytes())
 }
 
-fn pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
+fn load_pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
     let text = config::read(path)?;
     let digits: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
-    let octets = hex::decode(digits.as_bytes())
+    let bytes = hex::decode(digits.as_bytes())
         .map(Zeroizing::new)
         .map_err(|_| ConfigError::new(path, "must hold hexadecimal digits only"))?;
-    if octets.len() < SHORTEST_KEY {
-        let (found, least) = (octets.len() * 2, SHORTEST_KEY * 2);
-        let problem =
-            format!("holds {found} hexadecimal digits; a pre-shared key needs at least {least}");
+    if bytes.len() < MIN_PSK_LEN {
+        let (found, min_digits) = (bytes.len() * 2, MIN_PSK_LEN * 2);
+        let problem = format!(
+            "holds {found} hexadecimal digits; a pre-shared key needs at least {min_digits}"
+        );
         return Err(ConfigError::new(path, problem));
     }
-    Ok(Credentials::PreSharedKey(Secret::from_slice(&octets)))
+    Ok(Credentials::PreSharedKey(Secret::from_slice(&bytes)))
 }
 
 /// Loads the certificate credentials. Also returns the DER-encoded private key.
-fn certificate(
+fn load_certificate_credentials(
     config: &Config,
     files: &CertificateFiles,
 ) -> Result<(CertificateCredentials, Secret), ConfigError> {
-    let chain = certificates(&config.resolve(&files.chain_file))?;
+    let chain = load_certificates(&config.resolve(&files.chain_file))?;
     let key_file = config.resolve(&files.key_file);
     let unusable_key = |error: &dyn Display| ConfigError::new(&key_file, error);
     let key = pem::read_private_key(&key_file).map_err(|error| unusable_key(&error))?;
@@ -162,9 +167,9 @@ fn certificate(
     let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| unusable_key(&error))?;
     let trust_file = config.resolve(&files.trust_file);
     let unusable_trust = |error: &dyn Display| ConfigError::new(&trust_file, error);
-    let lists = pem::read_revocation_lists(&trust_file).map_err(|error| unusable_trust(&error))?;
-    let trust_anchors = TrustAnchors::new(certificates(&trust_file)?)
-        .and_then(|anchors| anchors.with_revocation_lists(lists.iter().map(|it| it.to_vec())))
+    let crls = pem::read_revocation_lists(&trust_file).map_err(|error| unusable_trust(&error))?;
+    let trust_anchors = TrustAnchors::new(load_certificates(&trust_file)?)
+        .and_then(|anchors| anchors.with_revocation_lists(crls.iter().map(|it| it.to_vec())))
         .map_err(|error| unusable_trust(&error))?;
     let own = CertificateCredentials {
         chain,
@@ -174,7 +179,7 @@ fn certificate(
     Ok((own, key))
 }
 
-fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, ConfigError> {
+fn load_certificates(path: &Path) -> Result<Vec<Vec<u8>>, ConfigError> {
     let found = pem::read_certificates(path);
     let found = found.map_err(|error| ConfigError::new(path, error))?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
@@ -187,11 +192,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_pre_shared_key_is_refused_with_its_length() {
+    fn rejects_short_or_non_hex_pre_shared_key() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("psk.key");
         std::fs::write(&path, "00112233\n").expect("temporary file");
-        let error = pre_shared_key(&path).err().expect("too short");
+        let error = load_pre_shared_key(&path).err().expect("too short");
         assert_eq!(
             error.to_string(),
             format!(
@@ -200,7 +205,7 @@ mod tests {
             )
         );
         std::fs::write(&path, "not a key").expect("temporary file");
-        let error = pre_shared_key(&path).err().expect("no key");
+        let error = load_pre_shared_key(&path).err().expect("no key");
         assert!(
             error
                 .to_string()
@@ -209,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_may_know_the_member_by_a_name_of_its_own() {
+    fn group_identity_overrides_member_identity() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let file = directory.path().join("gm.yaml");
         std::fs::write(directory.path().join("psk.key"), "0b".repeat(32)).expect("written");
@@ -238,7 +243,7 @@ groups:
     }
 
     #[test]
-    fn certificates_that_can_never_prove_the_identity_are_refused_and_others_may_be_doubted() {
+    fn rejects_mismatched_certificate_and_warns_about_expired_certificate() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let home = directory.path();
         let write =
@@ -253,9 +258,9 @@ groups:
   authentication: { certificate: { chainFile: chain.pem, keyFile: own.key, trustFile: trust.pem } }
 ";
         // Write UTF-16 with a BOM, as PowerShell does.
-        let wide = text.encode_utf16().flat_map(u16::to_le_bytes);
-        let marked: Vec<u8> = [0xff, 0xfe].into_iter().chain(wide).collect();
-        std::fs::write(home.join("gm.yaml"), marked).expect("written");
+        let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes);
+        let with_bom: Vec<u8> = [0xff, 0xfe].into_iter().chain(utf16).collect();
+        std::fs::write(home.join("gm.yaml"), with_bom).expect("written");
         let key = KeyPair::generate().expect("a key");
         let issue = |name: &str, last_year: i32| {
             let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
@@ -269,7 +274,7 @@ groups:
             write("chain.pem", certificate);
             write("trust.pem", trust);
             // The timestamp is 2027-01-15.
-            group_settings(&config).map(|groups| doubts(&groups, 1_800_000_000))
+            group_settings(&config).map(|groups| certificate_warnings(&groups, 1_800_000_000))
         };
         let good = issue("edge.example", 2030);
         assert!(doubts(&good, &good).expect("usable").is_empty());
@@ -279,8 +284,8 @@ groups:
             .err()
             .expect("no RSA key");
         assert!(error.to_string().contains("own.key: GDOI needs an RSA key"));
-        let over = doubts(&issue("edge.example", 2026), &good).expect("renewable");
-        assert!(matches!(&over[..], [(7, error)] if error.is_temporal()));
+        let expired = doubts(&issue("edge.example", 2026), &good).expect("renewable");
+        assert!(matches!(&expired[..], [(7, error)] if error.is_validity_period_error()));
         let error = doubts(&issue("web.example", 2030), &good).expect_err("another name");
         let error = error.to_string();
         assert!(

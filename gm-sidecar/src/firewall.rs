@@ -26,32 +26,32 @@ use std::process::{Command, Output, Stdio};
 use gm_core::member::traffic_plan::TrafficPlan;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 
-use crate::netfilter::lacks_table;
+use crate::netfilter::is_table_missing;
 
-pub use events::{Change, RuleEvents};
-pub use plaintext::{ClearSource, ClearSources};
-pub use snat_exemption::{has_legacy_nat, keep_addresses};
+pub use events::{RuleEvents, RulesetChange};
+pub use plaintext::{PlaintextSource, PlaintextSources};
+pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
 pub(crate) use fragments::{
-    are_marked as fragments_are_marked, diversion_mark, mark as fragment_mark,
+    are_marked as fragments_are_marked, fast_path_mark, mark as fragment_mark,
 };
-pub(crate) use matches::{ROSTER_MARK, selector_match, transport_match, words};
+pub(crate) use matches::{ROSTER_MARK, family_keywords, selector_match, transport_match};
 pub(crate) use nat_forwarding::mark as translated_mark;
-pub(crate) use ruleset::LINK_CONTROL;
+pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
 /// Name prefix of the counters for packets that the access list allows in plaintext.
-const BYPASS: &str = "bypass_";
+const BYPASS_PREFIX: &str = "bypass_";
 /// Name prefix of the counters for packets that pass in plaintext because the member has no policy
 /// yet and does not fail closed.
-const EXPOSED: &str = "exposed_";
+const EXPOSED_PREFIX: &str = "exposed_";
 
 /// Name prefix of the nftables sets and counters for packets that match a permit rule's destination
 /// but no permit rule's source.
-const UNMATCHED: &str = "unmatched_";
+const UNMATCHED_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings, which together with the policy determine its nftables rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guard {
+pub struct Firewall {
     /// Member name, used in the table name `inet getvpn_<member>`.
     pub member: String,
     /// Protected interfaces. An empty list means all interfaces except loopback and the TUN device.
@@ -70,17 +70,17 @@ pub struct Guard {
     pub operator: Option<SocketAddr>,
     /// Key server ports, set if other processes could forge our mark with `NET_RAW`. The mark then
     /// exempts only ESP and packets to these ports or to the operator.
-    pub confined: Option<BTreeSet<u16>>,
+    pub restrict_mark_to_ports: Option<BTreeSet<u16>>,
     /// Whether the host has third-party NAT rules. Packets are then checked both before and after
     /// NAT.
-    pub host_translates: bool,
+    pub host_has_nat: bool,
 }
 
 /// Error reading or changing the firewall rules.
 #[derive(Debug, thiserror::Error)]
-pub enum GuardError {
+pub enum FirewallError {
     #[error("firewall rules: the program `nft` was not found; install the nftables package")]
-    ProgramMissing,
+    NftNotFound,
     #[error("firewall rules: cannot run `nft`")]
     Run(#[source] std::io::Error),
     #[error(
@@ -90,32 +90,32 @@ pub enum GuardError {
     Forbidden,
     /// The kernel or `nft` rejected the rules.
     #[error("firewall rules: `nft` failed: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-impl Guard {
+impl Firewall {
     /// Atomically installs the rules for `plan`, replacing those of a previous plan or process.
     /// Errors: On a [`FirewallError`], the previous rules stay active.
-    pub fn install(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
+    pub fn install(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         commit(&self.ruleset(plan))
     }
 
     /// Returns the number of verdict statements in the rules for `plan`. Used to verify a kernel
     /// listing when there is no earlier listing to compare with.
-    pub fn verdicts(&self, plan: &TrafficPlan) -> usize {
-        verdicts(&self.ruleset(plan))
+    pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
+        count_verdicts(&self.ruleset(plan))
     }
 
     /// Checks that the kernel would accept the rules for `plan`, without installing them.
-    pub fn check(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
+    pub fn check(&self, plan: &TrafficPlan) -> Result<(), FirewallError> {
         nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
     }
 
     /// Reads the installed rules from the kernel. Returns `None` if the table does not exist.
-    pub fn inspect(&self) -> Result<Option<Inspection>, GuardError> {
-        match list(&["table", "inet", &table(&self.member)]) {
-            Ok(listing) => Ok(Some(Inspection::parse(&listing))),
-            Err(GuardError::Refused(message)) if message.contains("No such file") => Ok(None),
+    pub fn inspect(&self) -> Result<Option<TableSnapshot>, FirewallError> {
+        match list(&["table", "inet", &table_name(&self.member)]) {
+            Ok(listing) => Ok(Some(TableSnapshot::parse(&listing))),
+            Err(FirewallError::Rejected(message)) if message.contains("No such file") => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -123,20 +123,19 @@ impl Guard {
     /// Returns each counter's packet count since the rules were last replaced, or an empty map if
     /// the table does not exist. This is a cheap netlink query.
     pub fn counters(&self) -> std::io::Result<BTreeMap<String, u64>> {
-        counters::read(&table(&self.member))
+        counters::read(&table_name(&self.member))
     }
 
     /// Returns whether this member's table exists and has a drop rule, regardless of which process
     /// installed it.
-    pub fn is_in_force(&self) -> Result<bool, GuardError> {
-        let inspection = self.inspect()?;
-        Ok(inspection
-            .is_some_and(|found| found.rules.split_whitespace().any(|word| word == "drop")))
+    pub fn is_active(&self) -> Result<bool, FirewallError> {
+        let snapshot = self.inspect()?;
+        Ok(snapshot.is_some_and(|found| found.rules.split_whitespace().any(|word| word == "drop")))
     }
 
     /// Removes the rules of `member`; does nothing when there are none.
-    pub fn remove(member: &str) -> Result<(), GuardError> {
-        remove_table(TableFamily::Inet, &table(member))?;
+    pub fn remove(member: &str) -> Result<(), FirewallError> {
+        remove_table(TableFamily::Inet, &table_name(member))?;
         raw_sockets::remove(member)?;
         snat_exemption::remove(member)
     }
@@ -144,42 +143,44 @@ impl Guard {
 
 /// Parsed `nft list` output for the member's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inspection {
+pub struct TableSnapshot {
     /// The listing without counter values, so that equal strings mean equal rules.
     pub rules: String,
     /// Number of verdict statements, comparable with [`Firewall::verdict_count`].
-    pub verdicts: usize,
+    pub verdict_count: usize,
     /// Packet count per counter since the rules were last replaced. [`is_drop`] identifies the drop
     /// counters.
     pub counters: BTreeMap<String, u64>,
     /// Sample source and destination addresses of unmatched packets. See [`is_unmatched`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
-    pub clear: Vec<ClearSource>,
+    pub plaintext_sources: Vec<PlaintextSource>,
 }
 
-impl Inspection {
+impl TableSnapshot {
     /// Parses the output of `nft list table`.
     pub(crate) fn parse(listing: &str) -> Self {
-        let mut inspection = Self::default();
+        let mut snapshot = Self::default();
         let mut counter = None;
-        let mut clear_of = None;
-        let mut elements = false;
+        let mut set_group_id = None;
+        let mut in_elements = false;
         for line in listing.lines() {
             let words: Vec<&str> = line.split_whitespace().collect();
-            elements |= words.starts_with(&["elements", "="]);
-            if elements {
-                match clear_of {
-                    Some(group_id) => inspection.clear.extend(plaintext::sources(group_id, line)),
-                    None => inspection.unmatched.extend(pairs(line)),
+            in_elements |= words.starts_with(&["elements", "="]);
+            if in_elements {
+                match set_group_id {
+                    Some(group_id) => snapshot
+                        .plaintext_sources
+                        .extend(plaintext::parse_sources(group_id, line)),
+                    None => snapshot.unmatched.extend(parse_address_pairs(line)),
                 }
-                elements = !line.ends_with('}');
+                in_elements = !line.ends_with('}');
                 continue;
             }
             match (words.as_slice(), &counter) {
                 (["packets", packets, ..], Some(name)) => {
                     let packets = packets.parse().unwrap_or(0);
-                    inspection.counters.insert(String::clone(name), packets);
+                    snapshot.counters.insert(String::clone(name), packets);
                     counter = None;
                 }
                 (words, _) => {
@@ -188,25 +189,25 @@ impl Inspection {
                         _ => None,
                     };
                     if let ["set", name, "{"] = words {
-                        clear_of = plaintext::group_of(name);
+                        set_group_id = plaintext::parse_group_id(name);
                     }
                     // Strip the element count that `nft` 1.1.4 and later print after a set's size.
                     let line = match words {
                         ["size", ..] => line.split('#').next().unwrap_or(line).trim_end(),
                         _ => line,
                     };
-                    inspection.rules.push_str(line);
-                    inspection.rules.push('\n');
+                    snapshot.rules.push_str(line);
+                    snapshot.rules.push('\n');
                 }
             }
         }
-        inspection.verdicts = verdicts(&inspection.rules);
-        inspection
+        snapshot.verdict_count = count_verdicts(&snapshot.rules);
+        snapshot
     }
 }
 
 /// Parses the address pairs in one line of a set's elements.
-fn pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
+fn parse_address_pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
     line.split(['=', '{', '}', ',']).filter_map(|element| {
         let (source, destination) = element.split_once(" . ")?;
         Some((
@@ -218,7 +219,7 @@ fn pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
 
 /// Counts the verdict statements in a generated ruleset or a kernel listing. Each of our rules has
 /// one verdict, except rules that only count or record packets.
-fn verdicts(rules: &str) -> usize {
+fn count_verdicts(rules: &str) -> usize {
     rules
         .split_whitespace()
         .filter(|word| matches!(*word, "accept" | "drop" | "return" | "jump"))
@@ -232,29 +233,29 @@ pub fn is_drop(counter: &str) -> bool {
 
 /// Returns whether the named counter counts packets that the access list allowed in plaintext.
 pub fn is_bypass(counter: &str) -> bool {
-    counter.starts_with(BYPASS)
+    counter.starts_with(BYPASS_PREFIX)
 }
 
 /// Returns whether the named counter counts unencrypted packets that match a permit rule's
 /// destination but no permit rule's source. A common cause is source NAT before the packets reach
 /// this member.
 pub fn is_unmatched(counter: &str) -> bool {
-    counter.starts_with(UNMATCHED)
+    counter.starts_with(UNMATCHED_PREFIX)
 }
 
 /// Returns whether the rules also record the source addresses of the packets that the named counter
 /// counts.
-pub fn is_remembered(counter: &str) -> bool {
+pub fn records_sources(counter: &str) -> bool {
     is_unmatched(counter) || counter == "clear_inbound"
 }
 
 /// Returns whether the named counter counts packets that passed in plaintext because the member had
 /// no policy.
 pub fn is_exposure(counter: &str) -> bool {
-    counter.starts_with(EXPOSED)
+    counter.starts_with(EXPOSED_PREFIX)
 }
 
-fn table(member: &str) -> String {
+fn table_name(member: &str) -> String {
     format!("getvpn_{member}")
 }
 
@@ -266,15 +267,15 @@ pub(crate) enum TableFamily {
 }
 
 /// Removes a table, if there is one.
-pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), GuardError> {
+pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), FirewallError> {
     if !has_table(family, name) {
         return Ok(());
     }
-    let word = match family {
+    let family_name = match family {
         TableFamily::Inet => "inet",
         TableFamily::Netdev => "netdev",
     };
-    commit(&without(word, name))
+    commit(&delete_table_commands(family_name, name))
 }
 
 /// Returns whether the table exists. If the query fails for another reason, assumes that the table
@@ -284,27 +285,27 @@ pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
         TableFamily::Inet => NetfilterProtoFamily::Inet,
         TableFamily::Netdev => NetfilterProtoFamily::NetDev,
     };
-    !lacks_table(family, name)
+    !is_table_missing(family, name)
 }
 
 /// Returns `nft` commands that delete a table, for use before recreating it or on their own. The
 /// commands declare the table first, so the deletion succeeds even if it did not exist.
-pub(crate) fn without(family: &str, table: &str) -> String {
+pub(crate) fn delete_table_commands(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
 }
 
 /// Applies an `nft` script atomically.
-pub(crate) fn commit(transaction: &str) -> Result<(), GuardError> {
+pub(crate) fn commit(transaction: &str) -> Result<(), FirewallError> {
     nft(&["-f", "-"], transaction).map(drop)
 }
 
 /// Runs `nft list` and returns its output.
-pub(crate) fn list(what: &[&str]) -> Result<String, GuardError> {
-    let output = nft(&[&["list"], what].concat(), "")?;
+pub(crate) fn list(arguments: &[&str]) -> Result<String, FirewallError> {
+    let output = nft(&[&["list"], arguments].concat(), "")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError> {
+pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, FirewallError> {
     let spawn = |program: &str| {
         Command::new(program)
             .args(arguments)
@@ -319,26 +320,26 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError>
         other => other,
     }
     .map_err(|error| match error.kind() {
-        ErrorKind::NotFound => GuardError::ProgramMissing,
-        _ => GuardError::Run(error),
+        ErrorKind::NotFound => FirewallError::NftNotFound,
+        _ => FirewallError::Run(error),
     })?;
     // Ignore a broken pipe: if `nft` exits before reading all input, its stderr gives the reason.
     if let Some(mut pipe) = child.stdin.take()
         && let Err(error) = pipe.write_all(input.as_bytes())
         && error.kind() != ErrorKind::BrokenPipe
     {
-        return Err(GuardError::Run(error));
+        return Err(FirewallError::Run(error));
     }
-    let output = child.wait_with_output().map_err(GuardError::Run)?;
+    let output = child.wait_with_output().map_err(FirewallError::Run)?;
     if output.status.success() {
         return Ok(output);
     }
     let message = String::from_utf8_lossy(&output.stderr);
     if message.contains("Operation not permitted") {
-        return Err(GuardError::Forbidden);
+        return Err(FirewallError::Forbidden);
     }
     let first_line = message.lines().next().unwrap_or("no reason given");
-    Err(GuardError::Refused(first_line.to_owned()))
+    Err(FirewallError::Rejected(first_line.to_owned()))
 }
 
 #[cfg(test)]

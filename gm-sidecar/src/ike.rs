@@ -12,7 +12,7 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use gikev2::Transmit;
-use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker};
+use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -25,17 +25,17 @@ pub use rekey_groups::RekeyGroup;
 
 /// Capacity of the queue of received datagrams. When it is full, datagrams wait in the socket
 /// buffers.
-const QUEUE: usize = 256;
+const RECEIVE_QUEUE_LEN: usize = 256;
 
 /// The `action` of an `IkeError` for a failed bind.
-const BIND: &str = "bind the registration port";
+const BIND_ACTION: &str = "bind the registration port";
 
 /// Upper bound on the length of a UDP payload.
-const LARGEST: usize = 65_535;
+const MAX_DATAGRAM_LEN: usize = 65_535;
 
 /// A datagram received on an IKE socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Arrival {
+pub struct ReceivedDatagram {
     /// Local port and, if known, local address that received the datagram.
     pub local: SocketAddr,
     pub remote: SocketAddr,
@@ -75,14 +75,14 @@ pub struct IkeSockets {
     /// Sender for the NAT-T (ESP) port. `None` until the data path has started.
     nat_traversal: Option<IkeSender>,
     groups: BTreeMap<RekeyGroup, GroupMembership>,
-    sender: mpsc::Sender<Arrival>,
-    receiver: mpsc::Receiver<Arrival>,
+    sender: mpsc::Sender<ReceivedDatagram>,
+    receiver: mpsc::Receiver<ReceivedDatagram>,
 }
 
 impl IkeSockets {
     /// Binds `port` (0 for any) for every family that `key_servers` need. Needs a tokio runtime.
     pub fn bind(port: u16, mark: u32, key_servers: &[SocketAddr]) -> Result<Self, IkeError> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(RECEIVE_QUEUE_LEN);
         let mut sockets = Self {
             v4: None,
             v6: None,
@@ -94,17 +94,17 @@ impl IkeSockets {
             sender,
             receiver,
         };
-        sockets.reach(key_servers)?;
+        sockets.ensure_bound(key_servers)?;
         Ok(sockets)
     }
 
     /// Binds a socket for each address family in `key_servers` that has no socket yet.
-    pub fn reach(&mut self, key_servers: &[SocketAddr]) -> Result<(), IkeError> {
+    pub fn ensure_bound(&mut self, key_servers: &[SocketAddr]) -> Result<(), IkeError> {
         if self.v4.is_none() && key_servers.iter().any(SocketAddr::is_ipv4) {
-            self.v4 = Some(self.bind_any(Ipv4Addr::UNSPECIFIED.into())?);
+            self.v4 = Some(self.bind_with_fallback(Ipv4Addr::UNSPECIFIED.into())?);
         }
         if self.v6.is_none() && key_servers.iter().any(SocketAddr::is_ipv6) {
-            self.v6 = Some(self.bind_any(Ipv6Addr::UNSPECIFIED.into())?);
+            self.v6 = Some(self.bind_with_fallback(Ipv6Addr::UNSPECIFIED.into())?);
         }
         Ok(())
     }
@@ -124,9 +124,9 @@ impl IkeSockets {
     /// Binds the configured port, falling back to an ephemeral port if permission is denied. Ports
     /// below `ip_unprivileged_port_start` require `CAP_NET_BIND_SERVICE`, and key servers respond
     /// to any source port.
-    fn bind_any(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
+    fn bind_with_fallback(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
         match self.listen(SocketAddr::new(address, self.port)) {
-            Err(IkeError::Forbidden { action }) if action == BIND && self.port != 0 => {
+            Err(IkeError::Forbidden { action }) if action == BIND_ACTION && self.port != 0 => {
                 tracing::info!(
                     port = self.port,
                     "no permission to bind the registration port; using an ephemeral port"
@@ -146,16 +146,16 @@ impl IkeSockets {
 
     /// Sets the source address for all peers with the IP version of `remote`. With `None`, the
     /// kernel selects the address.
-    pub fn speak_from(&mut self, source: Option<IpAddr>, remote: SocketAddr) {
+    pub fn set_source_address(&mut self, source: Option<IpAddr>, remote: SocketAddr) {
         self.sources
             .retain(|known| known.is_ipv4() != remote.is_ipv4());
         self.sources.extend(source);
     }
 
     /// Waits for the next datagram. Cancel-safe.
-    pub async fn receive(&mut self) -> Arrival {
+    pub async fn receive(&mut self) -> ReceivedDatagram {
         match self.receiver.recv().await {
-            Some(arrival) => arrival,
+            Some(received) => received,
             // We hold a sender ourselves, so the queue never closes.
             None => std::future::pending().await,
         }
@@ -166,19 +166,19 @@ impl IkeSockets {
     pub fn share_esp_port(
         &mut self,
         mut datagrams: mpsc::Receiver<IkeDatagram>,
-        through: IkeSender,
+        esp_sender: IkeSender,
     ) {
-        self.nat_traversal = Some(through);
+        self.nat_traversal = Some(esp_sender);
         let sender = self.sender.clone();
         tokio::spawn(async move {
             while let Some(datagram) = datagrams.recv().await {
                 let (local, remote) = (datagram.destination, datagram.source);
-                let arrival = Arrival {
+                let received = ReceivedDatagram {
                     local,
                     remote,
-                    payload: with_marker(local, remote, datagram.message),
+                    payload: add_non_esp_marker(local, remote, datagram.message),
                 };
-                if sender.send(arrival).await.is_err() {
+                if sender.send(received).await.is_err() {
                     return;
                 }
             }
@@ -213,7 +213,7 @@ impl IkeSockets {
     }
 
     fn listen(&self, address: SocketAddr) -> Result<Arc<UdpSocket>, IkeError> {
-        let explain = |action| {
+        let with_context = |action| {
             move |source: io::Error| match source.kind() {
                 io::ErrorKind::AddrInUse => IkeError::PortInUse(address.port()),
                 io::ErrorKind::PermissionDenied => IkeError::Forbidden { action },
@@ -225,44 +225,46 @@ impl IkeSockets {
             Type::DGRAM,
             Some(Protocol::UDP),
         )
-        .map_err(explain("open a socket"))?;
+        .map_err(with_context("open a socket"))?;
         if address.is_ipv6() {
             socket
                 .set_only_v6(true)
-                .map_err(explain("limit a socket to IPv6"))?;
+                .map_err(with_context("limit a socket to IPv6"))?;
         }
         socket
             .set_mark(self.mark)
-            .map_err(explain("mark a socket"))?;
+            .map_err(with_context("mark a socket"))?;
         socket
             .set_nonblocking(true)
-            .map_err(explain("make a socket non-blocking"))?;
-        socket.bind(&address.into()).map_err(explain(BIND))?;
+            .map_err(with_context("make a socket non-blocking"))?;
+        socket
+            .bind(&address.into())
+            .map_err(with_context(BIND_ACTION))?;
         let socket = UdpSocket::from_std(socket.into())
-            .map_err(explain("register a socket with the async runtime"))?;
+            .map_err(with_context("register a socket with the async runtime"))?;
         let socket = Arc::new(socket);
         let local = socket
             .local_addr()
-            .map_err(explain("get a socket's local address"))?;
-        drop(self.read(Arc::clone(&socket), local));
+            .map_err(with_context("get a socket's local address"))?;
+        drop(self.spawn_reader(Arc::clone(&socket), local));
         Ok(socket)
     }
 
     /// Spawns a task that forwards datagrams from `socket` to the queue until the task is aborted.
-    fn read(&self, socket: Arc<UdpSocket>, local: SocketAddr) -> JoinHandle<()> {
+    fn spawn_reader(&self, socket: Arc<UdpSocket>, local: SocketAddr) -> JoinHandle<()> {
         let sender = self.sender.clone();
         tokio::spawn(async move {
-            let mut buffer = vec![0; LARGEST];
+            let mut buffer = vec![0; MAX_DATAGRAM_LEN];
             loop {
                 match socket.recv_from(&mut buffer).await {
                     Ok((length, remote)) => {
                         let payload = buffer.get(..length).unwrap_or_default().to_vec();
-                        let arrival = Arrival {
+                        let received = ReceivedDatagram {
                             local,
                             remote: SocketAddr::new(remote.ip().to_canonical(), remote.port()),
                             payload,
                         };
-                        if sender.send(arrival).await.is_err() {
+                        if sender.send(received).await.is_err() {
                             return;
                         }
                     }

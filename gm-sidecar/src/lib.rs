@@ -44,14 +44,14 @@ const NODE_DIRECTORY: &str = "/run/getvpn/node";
 
 /// Builds a single-threaded tokio runtime. The control plane has little load, and one thread keeps
 /// the order of events simple.
-fn executor() -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
 }
 
 /// Awaits `future`, or stays pending forever if it is `None`.
-async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
+async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
@@ -59,6 +59,6 @@ async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
 }
 
 /// Creates a directory and its missing parents with mode 0700.
-fn private_directory(path: &Path) -> std::io::Result<()> {
+fn create_private_dir(path: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

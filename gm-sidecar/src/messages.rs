@@ -5,7 +5,7 @@ use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
 /// Returns the log message for a membership event.
-pub(crate) fn of(event: &MemberEventKind) -> &'static Message {
+pub(crate) fn for_event(event: &MemberEventKind) -> &'static Message {
     match event {
         MemberEventKind::RegistrationStarted { .. } => &REGISTRATION_STARTED,
         MemberEventKind::Registered { .. } => &REGISTERED,
@@ -14,8 +14,8 @@ pub(crate) fn of(event: &MemberEventKind) -> &'static Message {
         MemberEventKind::Waiting { .. } => &REGISTRATION_WAITING,
         MemberEventKind::RegistrationDue { .. } => &REGISTRATION_DUE,
         MemberEventKind::RekeyAccepted { .. } => &REKEY_ACCEPTED,
-        MemberEventKind::RekeyRepeated => &REKEY_REPEATED,
-        MemberEventKind::RekeyRefused { .. } => &REKEY_REFUSED,
+        MemberEventKind::DuplicateRekey => &REKEY_REPEATED,
+        MemberEventKind::RekeyRejected { .. } => &REKEY_REFUSED,
         MemberEventKind::Excluded => &EXCLUDED,
         MemberEventKind::PolicyUnusable { .. } => &POLICY_UNUSABLE,
         MemberEventKind::AttributesIgnored { .. } => &ATTRIBUTES_IGNORED,
@@ -212,7 +212,7 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
-    GUARD_ALTERED {
+    FIREWALL_MODIFIED {
         code: "guard_altered",
         severity: Warning,
         text: "another program changed the firewall rules; restoring them",
@@ -221,7 +221,7 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
-    GUARD_FAILED {
+    FIREWALL_FAILED {
         code: "guard_failed",
         severity: Error,
         text: "the firewall rules could not be changed; the old ones stay active",

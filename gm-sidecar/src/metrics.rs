@@ -15,7 +15,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use runtime::lock;
-use runtime::message::Counts;
+use runtime::message::EventCountCollector;
 
 use crate::control::report::{GroupReport, PacketReport, Report};
 use crate::messages;
@@ -43,7 +43,7 @@ pub fn registry(latest: LatestReport) -> Registry {
         Info::new(runtime::version::labels()),
     );
     registry.register_collector(Box::new(ReportCollector(latest)));
-    registry.register_collector(Box::new(Counts(messages::ALL)));
+    registry.register_collector(Box::new(EventCountCollector(messages::ALL)));
     registry
 }
 
@@ -56,32 +56,32 @@ type Sample = (Vec<(&'static str, String)>, f64);
 impl Collector for ReportCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let report = self.0.get();
-        let mut scrape = Scrape(encoder);
+        let mut scrape = ScrapeEncoder(encoder);
         scrape.gauges(
             "ready",
             "Whether keys, receive path and firewall rules are in place",
-            single(flag(report.ready)),
+            unlabelled(bool_value(report.ready)),
         )?;
         scrape.gauges(
             "fail_closed",
             "Whether all traffic that is not explicitly allowed is dropped because a group was never joined",
-            single(flag(report.guard.closed)),
+            unlabelled(bool_value(report.guard.closed)),
         )?;
         scrape.gauges(
             "exposed",
             "Whether protected traffic may go unencrypted, because a group was never joined",
-            single(flag(report.guard.exposed)),
+            unlabelled(bool_value(report.guard.exposed)),
         )?;
         encode_packets(&mut scrape, &report)?;
         encode_groups(&mut scrape, &report.groups)
     }
 }
 
-fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
-    let each = |both: fn(&PacketReport) -> [u64; 2]| {
+fn encode_packets(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt::Result {
+    let per_queue = |counts: fn(&PacketReport) -> [u64; 2]| {
         let mut samples = Vec::new();
         for (queue, packets) in report.queues.iter().enumerate() {
-            for (direction, count) in ["outbound", "inbound"].into_iter().zip(both(packets)) {
+            for (direction, count) in ["outbound", "inbound"].into_iter().zip(counts(packets)) {
                 let direction = ("direction", direction.to_owned());
                 let labels = vec![direction, ("queue", queue.to_string())];
                 samples.push((labels, as_value(count)));
@@ -92,12 +92,12 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     scrape.counters(
         "packets",
         "Packets encrypted and sent, or received and decrypted",
-        each(|packets| [packets.sent, packets.received]),
+        per_queue(|packets| [packets.sent, packets.received]),
     )?;
     scrape.counters(
         "octets",
         "Bytes of the inner packets encrypted and sent, or received and decrypted",
-        each(|packets| [packets.sent_octets, packets.received_octets]),
+        per_queue(|packets| [packets.sent_octets, packets.received_octets]),
     )?;
     // Export the zero counts that the report omits. `rate()` would miss the first drop if the
     // series only appeared with it.
@@ -109,12 +109,12 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     scrape.gauges(
         "replay_windows",
         "Replay windows, one for each sender and key",
-        single(as_value(report.replay_windows.kept)),
+        unlabelled(as_value(report.replay_windows.kept)),
     )?;
     scrape.counters(
         "replay_windows_evicted",
         "Replay windows evicted because the table was full",
-        single(as_value(report.replay_windows.evicted)),
+        unlabelled(as_value(report.replay_windows.evicted)),
     )?;
     let by_rule = report.guard.drops.iter();
     let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], as_value(*count)));
@@ -126,25 +126,25 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     scrape.counters(
         "guard_unmatched",
         "Unencrypted packets that match a permit rule's destination but no permit rule's source",
-        single(as_value(report.guard.unmatched.values().sum())),
+        unlabelled(as_value(report.guard.unmatched.values().sum())),
     )
 }
 
-fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result {
+fn encode_groups(scrape: &mut ScrapeEncoder<'_>, groups: &[GroupReport]) -> fmt::Result {
     let label = |group: &GroupReport| ("group", group.group_id.to_string());
-    let each = |value: fn(&GroupReport) -> Option<f64>| {
+    let per_group = |value: fn(&GroupReport) -> Option<f64>| {
         let sample = |group| Some((vec![label(group)], value(group)?));
         groups.iter().filter_map(sample).collect()
     };
     scrape.gauges(
         "registered",
         "Whether a key server has admitted the member",
-        each(|group| Some(flag(group.registered))),
+        per_group(|group| Some(bool_value(group.registered))),
     )?;
     scrape.gauges(
         "traffic_key_remaining_seconds",
         "Time until the last traffic key expires",
-        each(|group| {
+        per_group(|group| {
             let remaining = group.traffic_keys.iter().map(|key| key.remaining_seconds);
             remaining.reduce(f64::max)
         }),
@@ -152,22 +152,22 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
     scrape.gauges(
         "rekey_sa_remaining_seconds",
         "Time until the Rekey SA expires",
-        each(|group| group.rekey_sa_remaining_seconds),
+        per_group(|group| group.rekey_sa_remaining_seconds),
     )?;
     scrape.gauges(
         "policy_revision",
         "Revision of the group's policy",
-        each(|group| group.policy_revision.map(as_value)),
+        per_group(|group| group.policy_revision.map(as_value)),
     )?;
     scrape.counters(
         "registrations",
         "Registrations that succeeded",
-        each(|group| Some(as_value(group.registrations))),
+        per_group(|group| Some(as_value(group.registrations))),
     )?;
     scrape.counters(
         "registration_failures",
         "Attempts to register that failed",
-        each(|group| Some(as_value(group.failed_attempts))),
+        per_group(|group| Some(as_value(group.failed_attempts))),
     )?;
     let mut rekeys = Vec::new();
     for group in groups {
@@ -184,9 +184,9 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
 }
 
 /// Encoder for the metrics of one scrape.
-struct Scrape<'a>(DescriptorEncoder<'a>);
+struct ScrapeEncoder<'a>(DescriptorEncoder<'a>);
 
-impl Scrape<'_> {
+impl ScrapeEncoder<'_> {
     fn gauges(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
         self.encode(name, help, samples, ConstGauge::new)
     }
@@ -200,26 +200,26 @@ impl Scrape<'_> {
         name: &str,
         help: &str,
         samples: Vec<Sample>,
-        of_kind: fn(f64) -> M,
+        new_metric: fn(f64) -> M,
     ) -> fmt::Result {
-        let kind = of_kind(0.0).metric_type();
+        let kind = new_metric(0.0).metric_type();
         let mut metric = self.0.encode_descriptor(name, help, None, kind)?;
         for (labels, value) in samples {
             if labels.is_empty() {
-                return of_kind(value).encode(metric);
+                return new_metric(value).encode(metric);
             }
-            of_kind(value).encode(metric.encode_family(&labels)?)?;
+            new_metric(value).encode(metric.encode_family(&labels)?)?;
         }
         Ok(())
     }
 }
 
 /// Returns the single sample of a metric without labels.
-fn single(value: f64) -> Vec<Sample> {
+fn unlabelled(value: f64) -> Vec<Sample> {
     vec![(Vec::new(), value)]
 }
 
-fn flag(value: bool) -> f64 {
+fn bool_value(value: bool) -> f64 {
     if value { 1.0 } else { 0.0 }
 }
 

@@ -33,12 +33,12 @@ pub(crate) fn connect() -> io::Result<Socket> {
 
 /// Returns whether the kernel reports that the table does not exist. The query takes microseconds,
 /// whereas running `nft` takes milliseconds.
-pub(crate) fn lacks_table(family: NetfilterProtoFamily, name: &str) -> bool {
-    let asked = connect().and_then(|socket| {
+pub(crate) fn is_table_missing(family: NetfilterProtoFamily, name: &str) -> bool {
+    let result = connect().and_then(|socket| {
         let attributes = vec![TableAttribute::Name(name.to_owned())];
-        let question = NfTablesMessage::GetTable(TableMessage { attributes });
-        send(&socket, family, question, NLM_F_ACK)?;
+        let request = NfTablesMessage::GetTable(TableMessage { attributes });
+        send(&socket, family, request, NLM_F_ACK)?;
         netlink::receive::<NetfilterMessage>(&socket, drop)
     });
-    asked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }

@@ -48,18 +48,18 @@ pub(crate) fn encode<T: NetlinkSerializable>(message: T, flags: u16) -> Vec<u8> 
 /// Reads a complete netlink response and calls `on_message` for each message in it.
 pub(crate) fn receive<T: NetlinkDeserializable>(
     socket: &Socket,
-    mut take: impl FnMut(T),
+    mut on_message: impl FnMut(T),
 ) -> io::Result<()> {
     loop {
-        let (octets, _) = socket.recv_from_full()?;
-        let mut rest = octets.as_slice();
+        let (bytes, _) = socket.recv_from_full()?;
+        let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             let packet = NetlinkMessage::<T>::deserialize(rest).map_err(io::Error::other)?;
             match packet.payload {
                 NetlinkPayload::Done(_) => return Ok(()),
-                NetlinkPayload::Error(answer) if answer.code.is_none() => return Ok(()),
-                NetlinkPayload::Error(answer) => return Err(answer.to_io()),
-                NetlinkPayload::InnerMessage(message) => take(message),
+                NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
+                NetlinkPayload::Error(error) => return Err(error.to_io()),
+                NetlinkPayload::InnerMessage(message) => on_message(message),
                 _ => {}
             }
             // Netlink messages are aligned to four bytes.

@@ -28,87 +28,91 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
 
 use crate::config::NetworkConfig;
-use destination_tables::Turn;
-use kernel::Kernel;
-use routing_plan::{Host, Names, Route, RouteKind, RoutingPlan, Rule};
+use destination_tables::TableParity;
+use kernel::RtnetlinkClient;
+use routing_plan::{HostNetwork, Route, RouteKind, RoutingParams, RoutingPlan, Rule};
 
 pub use error::NetworkError;
 pub use events::NetworkEvents;
-pub use handover::Position;
+pub use handover::RoutingSlots;
 pub use multicast::MulticastMirror;
-pub use stacked::Stacked;
+pub use stacked::StackedInterface;
 pub use tunnels::{check_interfaces, other_tunnels};
 
 /// Returns whether IP forwarding is enabled for IPv4 or IPv6.
-pub fn forwards() -> bool {
-    [Family::V4, Family::V6].into_iter().any(sysctl::forwards)
+pub fn is_forwarding() -> bool {
+    [Family::V4, Family::V6]
+        .into_iter()
+        .any(sysctl::is_forwarding)
 }
 
 /// Number of `ip rule` preferences in each of the two ranges (banks) that updates alternate
 /// between.
-const BANK: u32 = 2000;
+const RULES_PER_BANK: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE: u32 = 0;
 /// GSO size limit of the TUN device, in bytes. After segmentation and encryption, one read fits in
 /// a 65,507-byte UDP GSO batch for any link MTU of at least 800.
-const LARGEST_READ: u32 = 61_000;
+const GSO_MAX_SIZE: u32 = 61_000;
 /// GSO size limit when the policy has a member-to-member rule. Sockets then size their packets for
 /// the protected interface, and the kernel would segment in software any packet above the TUN
 /// device's limit.
-const LARGEST_DIVERTED_READ: u32 = 65_536;
+const ROSTER_GSO_MAX_SIZE: u32 = 65_536;
 
 /// Inputs from which the routes and rules are computed.
 #[derive(PartialEq)]
-struct Basis {
+struct RoutingInputs {
     plan: TrafficPlan,
-    host: Host,
+    host: HostNetwork,
     /// Whether IPv6 is disabled on the TUN device, and therefore in the pod. The firewall rules
     /// still cover IPv6.
-    lacks_ipv6: bool,
+    ipv6_disabled: bool,
 }
 
 /// Removes the routing rules and routes that an earlier process of this member left behind. Needs a
 /// tokio runtime.
-pub async fn remove_left_behind(config: &NetworkConfig) -> Result<(), NetworkError> {
-    Kernel::open()?.remove_ours(config.routing_table).await
+pub async fn remove_stale_routing(config: &NetworkConfig) -> Result<(), NetworkError> {
+    RtnetlinkClient::open()?
+        .remove_owned(config.routing_table)
+        .await
 }
 
 /// Returns the next-hop addresses of this host's routes. Requires a tokio runtime.
 pub async fn next_hops() -> Result<Vec<IpAddr>, NetworkError> {
-    Kernel::open()?.next_hops().await
+    RtnetlinkClient::open()?.next_hops().await
 }
 
 /// Manager of the member's routes and routing rules.
 pub struct Network {
-    kernel: Kernel,
-    names: Names,
+    kernel: RtnetlinkClient,
+    params: RoutingParams,
     preference: u32,
     /// Inputs of the last successful update. `None` if no update has completed or the last one
     /// failed.
-    basis: Option<Basis>,
+    applied_inputs: Option<RoutingInputs>,
     /// The active routing plan. `table_parity` selects the routing tables that it uses.
     plan: RoutingPlan,
-    turn: Turn,
+    table_parity: TableParity,
     /// Installed routing rules, in order, with preferences starting at `first_preference`.
     rules: Vec<Rule>,
     first_preference: u32,
     routes: Vec<Route>,
     /// Whether an update was started but not completed.
-    unfinished: bool,
+    update_incomplete: bool,
     /// Number of our rules and routes that the kernel reported after the last update.
-    held: Option<usize>,
+    installed_count: Option<usize>,
     /// Whether the kernel's count of our rules and routes has ever matched the expected count.
-    exact: bool,
+    count_verified: bool,
     /// Whether all rules and routes must be reinstalled, for example because another process
     /// changed them.
-    altered: bool,
+    needs_reinstall: bool,
     /// Whether rules and routes from a previous process of this member may still exist.
-    inherited: bool,
+    may_have_stale_routing: bool,
     /// Whether a handover is in progress. The previous process's routes then stay until ours are
     /// installed.
-    succeeds: bool,
+    taking_over: bool,
     /// Interface index and original value of each `rp_filter` setting that was relaxed.
-    relaxed: Vec<(u32, i32)>,
+    saved_rp_filters: Vec<(u32, i32)>,
 }
 
 impl Network {
@@ -120,30 +124,30 @@ impl Network {
         interfaces: &[String],
         tun: &str,
     ) -> Result<Self, NetworkError> {
-        let kernel = Kernel::open()?;
+        let kernel = RtnetlinkClient::open()?;
         kernel.indices_of(interfaces).await?;
         Ok(Self {
             kernel,
-            names: Names {
+            params: RoutingParams {
                 mark: config.mark,
                 table: config.routing_table,
                 tun: tun.to_owned(),
                 interfaces: interfaces.to_vec(),
             },
             preference: config.rule_preference,
-            basis: None,
+            applied_inputs: None,
             plan: RoutingPlan::default(),
-            turn: Turn::default(),
+            table_parity: TableParity::default(),
             rules: Vec::new(),
             first_preference: config.rule_preference,
             routes: Vec::new(),
-            unfinished: false,
-            held: None,
-            exact: false,
-            altered: false,
-            inherited: true,
-            succeeds: false,
-            relaxed: Vec::new(),
+            update_incomplete: false,
+            installed_count: None,
+            count_verified: false,
+            needs_reinstall: false,
+            may_have_stale_routing: true,
+            taking_over: false,
+            saved_rp_filters: Vec::new(),
         })
     }
 
@@ -154,135 +158,143 @@ impl Network {
     /// exist. Errors: Returns a [`NetworkError`]. A failure cannot leak plaintext, because the
     /// firewall does not depend on routes.
     pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
-        let (mut host, held) = self.host().await?;
+        let (mut host, installed_count) = self.read_host().await?;
         if plan.roster_groups().next().is_some() {
             host.main_routes = self.kernel.main_routes().await?;
-            let before = self.basis.as_ref();
-            if before.is_none_or(|it| it.host.main_routes.is_empty()) {
-                self.limit_reads(tun_index, LARGEST_DIVERTED_READ).await;
+            let previous = self.applied_inputs.as_ref();
+            if previous.is_none_or(|it| it.host.main_routes.is_empty()) {
+                self.set_gso_max_size(tun_index, ROSTER_GSO_MAX_SIZE).await;
             }
         }
-        if self.held.is_some_and(|known| known != held) {
+        if self
+            .installed_count
+            .is_some_and(|known| known != installed_count)
+        {
             // For example, systemd-networkd removes rules that it did not create when it starts.
             tracing::warn!("routing rules or routes of this member were removed; restoring them");
-            self.altered = true;
-            self.held = None;
+            self.needs_reinstall = true;
+            self.installed_count = None;
         }
         if !self.kernel.bring_up(tun_index).await? {
-            return Err(NetworkError::DeviceGone(self.names.tun.clone()));
+            return Err(NetworkError::DeviceGone(self.params.tun.clone()));
         }
-        self.relax_reverse_path_checks().await?;
-        let basis = Basis {
+        self.relax_rp_filters().await?;
+        let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
-            lacks_ipv6: sysctl::lacks_ipv6(&self.names.tun),
+            ipv6_disabled: sysctl::is_ipv6_disabled(&self.params.tun),
         };
-        if self.held.is_some() && self.basis.as_ref() == Some(&basis) {
+        if self.installed_count.is_some() && self.applied_inputs.as_ref() == Some(&inputs) {
             return Ok(());
         }
-        self.basis = None;
-        self.change(&basis, tun_index).await?;
-        self.basis = Some(basis);
+        self.applied_inputs = None;
+        self.reconcile(&inputs, tun_index).await?;
+        self.applied_inputs = Some(inputs);
         Ok(())
     }
 
     /// Enforces the fail-close state of `plan` with routes alone, for when the firewall cannot be
     /// installed. Needs no TUN device.
-    pub async fn refuse(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
-        let (host, _) = self.host().await?;
-        let basis = Basis {
+    pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
+        let (host, _) = self.read_host().await?;
+        let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
-            lacks_ipv6: false,
+            ipv6_disabled: false,
         };
-        self.change(&basis, NO_DEVICE).await
+        self.reconcile(&inputs, NO_DEVICE).await
     }
 
     /// Reconciles the kernel's rules and routes with `inputs`.
-    async fn change(&mut self, basis: &Basis, tun_index: u32) -> Result<(), NetworkError> {
-        let plan = RoutingPlan::build(&basis.plan, &self.names, &basis.host);
-        let turn = if plan == self.plan {
-            self.turn
+    async fn reconcile(
+        &mut self,
+        inputs: &RoutingInputs,
+        tun_index: u32,
+    ) -> Result<(), NetworkError> {
+        let plan = RoutingPlan::build(&inputs.plan, &self.params, &inputs.host);
+        let parity = if plan == self.plan {
+            self.table_parity
         } else {
-            self.turn.next()
+            self.table_parity.flipped()
         };
-        let in_tables = |plan: RoutingPlan| {
-            plan.in_tables(self.names.table, turn, basis.host.has_later_rules)
-                .refusing_without_device()
+        let compact = |plan: RoutingPlan| {
+            plan.compact(self.params.table, parity, inputs.host.has_later_rules)
+                .with_prohibit_fallbacks()
         };
-        let mut wanted = in_tables(plan.clone());
-        if wanted.rules.len() > BANK as usize {
+        let mut desired = compact(plan.clone());
+        if desired.rules.len() > RULES_PER_BANK as usize {
             // There are too many rules, so omit the per-source list. Dropping packets from sources
             // that no rule matches is better than having no routes.
-            wanted = in_tables(RoutingPlan {
+            desired = compact(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
             });
         }
-        if basis.lacks_ipv6 {
-            wanted
+        if inputs.ipv6_disabled {
+            desired
                 .routes
                 .retain(|route| route.destination.addr().is_ipv4());
         }
         if tun_index == NO_DEVICE {
-            let needs_one = |kind| matches!(kind, RouteKind::Tunnel | RouteKind::TunnelMulticast);
-            wanted.routes.retain(|route| !needs_one(route.kind));
+            let needs_device =
+                |kind| matches!(kind, RouteKind::Tunnel | RouteKind::TunnelMulticast);
+            desired.routes.retain(|route| !needs_device(route.kind));
         }
-        if wanted.rules.len() > BANK as usize {
-            return Err(NetworkError::TooManyRules(wanted.rules.len()));
+        if desired.rules.len() > RULES_PER_BANK as usize {
+            return Err(NetworkError::TooManyRules(desired.rules.len()));
         }
-        if wanted.rules != self.rules || wanted.routes != self.routes {
-            self.held = None;
+        if desired.rules != self.rules || desired.routes != self.routes {
+            self.installed_count = None;
         }
-        if self.inherited {
-            self.kernel.remove_ours(self.names.table).await?;
-            self.inherited = false;
+        if self.may_have_stale_routing {
+            self.kernel.remove_owned(self.params.table).await?;
+            self.may_have_stale_routing = false;
         }
-        if std::mem::replace(&mut self.unfinished, true) {
+        if std::mem::replace(&mut self.update_incomplete, true) {
             self.remove_leftovers().await?;
-            self.altered = true;
+            self.needs_reinstall = true;
         }
         let known: HashSet<&Route> = self.routes.iter().collect();
-        for route in &wanted.routes {
-            if self.altered || !known.contains(route) {
+        for route in &desired.routes {
+            if self.needs_reinstall || !known.contains(route) {
                 self.kernel.add_route(route, tun_index).await?;
             }
         }
-        let (old_rules, old_first) = if self.altered || wanted.rules != self.rules {
-            self.add_rules(wanted.rules).await?
+        let (old_rules, old_first) = if self.needs_reinstall || desired.rules != self.rules {
+            self.add_rules(desired.rules).await?
         } else {
             (Vec::new(), 0)
         };
         // The new plan is now active, even if removing the old plan fails.
-        let old_routes = std::mem::replace(&mut self.routes, wanted.routes);
-        (self.plan, self.turn) = (plan, turn);
+        let old_routes = std::mem::replace(&mut self.routes, desired.routes);
+        (self.plan, self.table_parity) = (plan, parity);
         // Delete in reverse order. If the old rules have priority, those remaining are always a
         // prefix of the old list, followed by the complete new list.
-        for at in known_sources::order(&old_rules).into_iter().rev() {
-            if let (Some(rule), Ok(place)) = (old_rules.get(at), u32::try_from(at)) {
-                let preference = old_first.saturating_add(place);
+        for index in known_sources::install_order(&old_rules).into_iter().rev() {
+            if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
+                let preference = old_first.saturating_add(offset);
                 self.kernel.delete_rule(rule, preference).await?;
             }
         }
-        let kept: HashSet<_> = self.routes.iter().map(Route::place).collect();
+        let kept: HashSet<_> = self.routes.iter().map(Route::key).collect();
         for route in old_routes {
-            if !kept.contains(&route.place()) {
+            if !kept.contains(&route.key()) {
                 self.kernel.delete_route(&route, tun_index).await?;
             }
         }
-        if std::mem::take(&mut self.succeeds) {
+        if std::mem::take(&mut self.taking_over) {
             self.remove_leftovers().await?;
         }
-        self.altered = false;
-        self.unfinished = false;
-        if self.held.is_none() {
-            let held = self.host().await?.1;
-            let whole = self.made().contains(&held);
-            self.exact |= whole;
+        self.needs_reinstall = false;
+        self.update_incomplete = false;
+        if self.installed_count.is_none() {
+            let installed_count = self.read_host().await?.1;
+            let complete = self.expected_counts().contains(&installed_count);
+            self.count_verified |= complete;
             // A mismatch means that another process removed rules or routes during the update. The
             // resulting netlink event triggers a check that reinstalls them.
-            self.altered = self.exact && !whole;
-            self.held = (!self.altered).then_some(held);
+            self.needs_reinstall = self.count_verified && !complete;
+            self.installed_count = (!self.needs_reinstall).then_some(installed_count);
         }
         Ok(())
     }
@@ -290,28 +302,28 @@ impl Network {
     /// Limits the TUN device's GSO size so that each read fits in one GSO batch after encryption. A
     /// larger read would need a second, short batch that costs as much as a full one. A failure
     /// only reduces throughput.
-    pub async fn fit_trains(&self, tun_index: u32) {
-        self.limit_reads(tun_index, LARGEST_READ).await;
+    pub async fn limit_gso_size(&self, tun_index: u32) {
+        self.set_gso_max_size(tun_index, GSO_MAX_SIZE).await;
     }
 
-    async fn limit_reads(&self, tun_index: u32, bytes: u32) {
-        if let Err(error) = self.kernel.set_largest_segmentation(tun_index, bytes).await {
+    async fn set_gso_max_size(&self, tun_index: u32, bytes: u32) {
+        if let Err(error) = self.kernel.set_gso_max_size(tun_index, bytes).await {
             tracing::debug!(%error, "cannot set the TUN device's maximum GSO size");
         }
     }
 
     /// Removes all of the member's rules and routes and restores the `rp_filter` settings.
     pub async fn remove(&mut self) -> Result<(), NetworkError> {
-        self.leave().await;
-        self.kernel.remove_ours(self.names.table).await
+        self.restore_rp_filters().await;
+        self.kernel.remove_owned(self.params.table).await
     }
 
     /// Restores the `rp_filter` settings but keeps the routing rules, which reject protected
     /// traffic once the TUN device is gone.
-    pub async fn leave(&mut self) {
-        for (device, before) in self.relaxed.drain(..) {
+    pub async fn restore_rp_filters(&mut self) {
+        for (device, previous) in self.saved_rp_filters.drain(..) {
             // A failure is harmless if the device has been deleted.
-            if let Err(error) = self.kernel.set_reverse_path_check(device, before).await {
+            if let Err(error) = self.kernel.set_rp_filter(device, previous).await {
                 tracing::debug!(device, %error, "cannot restore the reverse-path filter");
             }
         }
@@ -320,24 +332,25 @@ impl Network {
     /// Removes the TUN device left by a dead process. Does nothing if the device is missing or is
     /// not a TUN device.
     pub async fn remove_device(&self) -> Result<(), NetworkError> {
-        self.kernel.delete_tun(&self.names.tun).await
+        self.kernel.delete_tun(&self.params.tun).await
     }
 
     /// Reads the host's network state and counts our installed rules and routes.
-    async fn host(&self) -> Result<(Host, usize), NetworkError> {
-        let (mut host, routes) = self.kernel.host(&self.names.interfaces).await?;
+    async fn read_host(&self) -> Result<(HostNetwork, usize), NetworkError> {
+        let (mut host, routes) = self.kernel.read_host(&self.params.interfaces).await?;
         let (rules, has_later_rules) = self.kernel.count_rules(self.preference).await?;
         host.has_later_rules = has_later_rules;
-        if self.kernel.joins_networks(&self.names.tun).await? {
-            host.forwards = vec![Family::V4, Family::V6];
-            host.forwards.retain(|family| sysctl::forwards(*family));
+        if self.kernel.is_multihomed(&self.params.tun).await? {
+            host.forwarding_families = vec![Family::V4, Family::V6];
+            host.forwarding_families
+                .retain(|family| sysctl::is_forwarding(*family));
         }
         Ok((host, rules + routes))
     }
 
     /// Returns the two valid counts of installed rules and routes: the total, and the IPv4-only
     /// count for kernels without IPv6.
-    fn made(&self) -> [usize; 2] {
+    fn expected_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
         let routes = routes.filter(|route| route.destination.addr().is_ipv4());
@@ -352,7 +365,9 @@ impl Network {
     async fn remove_leftovers(&self) -> Result<(), NetworkError> {
         let count = u32::try_from(self.rules.len()).unwrap_or(u32::MAX);
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
-        self.kernel.remove_others(&preferences, &self.routes).await
+        self.kernel
+            .remove_owned_except(&preferences, &self.routes)
+            .await
     }
 
     /// Installs `desired` in the unused preference range. Returns the replaced rules and their
@@ -360,19 +375,19 @@ impl Network {
     ///
     /// Rules are added in order. If the new rules have priority, those added so far are always a
     /// prefix of the new list, followed by the complete old list.
-    async fn add_rules(&mut self, wanted: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
+    async fn add_rules(&mut self, desired: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
-            self.preference.saturating_add(BANK)
+            self.preference.saturating_add(RULES_PER_BANK)
         } else {
             self.preference
         };
-        for at in known_sources::order(&wanted) {
-            if let (Some(rule), Ok(place)) = (wanted.get(at), u32::try_from(at)) {
-                let preference = first.saturating_add(place);
+        for index in known_sources::install_order(&desired) {
+            if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
+                let preference = first.saturating_add(offset);
                 self.kernel.add_rule(rule, preference).await?;
             }
         }
-        let old = std::mem::replace(&mut self.rules, wanted);
+        let old = std::mem::replace(&mut self.rules, desired);
         let old_first = std::mem::replace(&mut self.first_preference, first);
         Ok((old, old_first))
     }
@@ -380,15 +395,15 @@ impl Network {
     /// Switches strict `rp_filter` to loose on the protected interfaces and the TUN device. Strict
     /// mode would drop ESP packets, whose source is routed through the TUN device, and flows that
     /// are encrypted in only one direction.
-    async fn relax_reverse_path_checks(&mut self) -> Result<(), NetworkError> {
-        for device in self.names.interfaces.iter().chain([&self.names.tun]) {
-            if let Some(before) = sysctl::strict_reverse_path_check(device) {
+    async fn relax_rp_filters(&mut self) -> Result<(), NetworkError> {
+        for device in self.params.interfaces.iter().chain([&self.params.tun]) {
+            if let Some(previous) = sysctl::rp_filter_if_strict(device) {
                 let index = self.kernel.index_of(device).await?;
                 self.kernel
-                    .set_reverse_path_check(index, sysctl::LOOSE)
+                    .set_rp_filter(index, sysctl::RP_FILTER_LOOSE)
                     .await?;
-                self.relaxed.retain(|(known, _)| *known != index);
-                self.relaxed.push((index, before));
+                self.saved_rp_filters.retain(|(known, _)| *known != index);
+                self.saved_rp_filters.push((index, previous));
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
 use crate::firewall::{
-    GuardError, ROSTER_MARK, TableFamily, commit, has_table, remove_table, without,
+    FirewallError, ROSTER_MARK, TableFamily, commit, delete_table_commands, has_table, remove_table,
 };
 
 /// Replaces the installed NetworkPolicy rules with `policies`. `None` allows all traffic. Errors:
@@ -21,7 +21,7 @@ pub(crate) fn install(
     member: &str,
     tun_device: &str,
     policies: Option<&NetworkPolicies>,
-) -> Result<(), GuardError> {
+) -> Result<(), FirewallError> {
     match policies {
         Some(policies) => commit(&ruleset(member, tun_device, policies)),
         None => remove(member),
@@ -29,22 +29,25 @@ pub(crate) fn install(
 }
 
 /// Removes the NetworkPolicy rules of `member`, if there are any.
-pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(TableFamily::Inet, &table(member))
+pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+    remove_table(TableFamily::Inet, &table_name(member))
 }
 
 /// Returns whether the NetworkPolicy table of `member` exists.
 pub(crate) fn is_installed(member: &str) -> bool {
-    has_table(TableFamily::Inet, &table(member))
+    has_table(TableFamily::Inet, &table_name(member))
 }
 
-fn table(member: &str) -> String {
+fn table_name(member: &str) -> String {
     format!("getvpn_{member}_network_policies")
 }
 
 fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String {
-    let name = table(member);
-    let mut text = format!("{}table inet {name} {{\n", without("inet", &name));
+    let name = table_name(member);
+    let mut text = format!(
+        "{}table inet {name} {{\n",
+        delete_table_commands("inet", &name)
+    );
     for (chain, hook, interface, address, allowed) in [
         ("ingress", "input", "iifname", "saddr", &policies.ingress),
         // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
@@ -70,12 +73,12 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
                 "\t\tudp dport {HELLO_PORT} meta mark {ROSTER_MARK:#x} accept"
             );
             for allowed in allowed {
-                for ends in ends(allowed, address) {
+                for peers in peer_matches(allowed, address) {
                     if allowed.ports.is_empty() {
-                        let _ = writeln!(text, "\t\t{ends}accept");
+                        let _ = writeln!(text, "\t\t{peers}accept");
                     }
                     for ports in &allowed.ports {
-                        let _ = writeln!(text, "\t\t{ends}{} accept", destination(ports));
+                        let _ = writeln!(text, "\t\t{peers}{} accept", port_match(ports));
                     }
                 }
             }
@@ -89,11 +92,11 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
 
 /// Returns a match expression per IP family for the allowed peers, or one empty expression if any
 /// peer is allowed.
-fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
+fn peer_matches(allowed: &Allowed, address: &str) -> Vec<String> {
     if allowed.networks.is_empty() {
         return vec![String::new()];
     }
-    let of = |networks: &[IpNet], v4: bool| {
+    let format_networks = |networks: &[IpNet], v4: bool| {
         let networks = networks
             .iter()
             .filter(|network| network.addr().is_ipv4() == v4);
@@ -103,8 +106,11 @@ fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
     [("ip", true), ("ip6", false)]
         .into_iter()
         .filter_map(|(family, v4)| {
-            let mut text = format!("{family} {address} {{ {} }} ", of(&allowed.networks, v4)?);
-            if let Some(except) = of(&allowed.except, v4) {
+            let mut text = format!(
+                "{family} {address} {{ {} }} ",
+                format_networks(&allowed.networks, v4)?
+            );
+            if let Some(except) = format_networks(&allowed.except, v4) {
                 let _ = write!(text, "{family} {address} != {{ {except} }} ");
             }
             Some(text)
@@ -112,7 +118,7 @@ fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
         .collect()
 }
 
-fn destination(ports: &AllowedPorts) -> String {
+fn port_match(ports: &AllowedPorts) -> String {
     let protocol = match ports.protocol {
         ServiceProtocol::Tcp => "tcp",
         ServiceProtocol::Udp => "udp",
@@ -145,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_allowed_is_dropped_in_the_directions_that_are_limited() {
+    fn drops_unlisted_traffic_only_in_restricted_directions() {
         let text = ruleset("pod", "getvpn0", &policies());
         for line in [
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",

@@ -16,11 +16,14 @@ use std::net::{IpAddr, SocketAddr};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::firewall::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
+use crate::firewall::{
+    FirewallError, TableFamily, commit, delete_table_commands, family_keywords, has_table,
+    remove_table,
+};
 use crate::netfilter::conntrack;
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
-use crate::netfilter::tcp_conntrack::{Connection, Entry, Tracked};
-pub(crate) use sockets::Sockets;
+use crate::netfilter::tcp_conntrack::{Connection, ConntrackTable, Entry};
+pub(crate) use sockets::TcpSockets;
 
 /// Name of the nftables table that pauses connections while their NAT entries are moved.
 const PAUSE_TABLE: &str = "getvpn_adoption";
@@ -28,7 +31,7 @@ const PAUSE_TABLE: &str = "getvpn_adoption";
 /// The number of connections that are paused at a time.
 const BATCH_SIZE: usize = 16;
 
-fn table(member: &str) -> String {
+fn table_name(member: &str) -> String {
     format!("getvpn_{member}_connections")
 }
 
@@ -36,19 +39,26 @@ fn table(member: &str) -> String {
 /// would treat each connection's next packet as a new connection and apply Services and
 /// NetworkPolicies to it.
 pub(crate) fn track(member: &str) -> io::Result<()> {
-    let name = table(member);
+    let name = table_name(member);
     if has_table(TableFamily::Inet, &name) {
         return Ok(());
     }
-    let (tracked, mut added) = (Tracked::open()?, BTreeSet::new());
+    let (conntrack, mut added) = (ConntrackTable::open()?, BTreeSet::new());
     let mut add_missing = || {
-        let Sockets { open, listening } = Sockets::list()?;
-        for sent in open {
-            if tracked.get(sent)?.is_none_or(|it| !it.has_seen_reply()) {
-                let is_server = listening.contains(&sent.source.port());
-                let original = if is_server { sent.reversed() } else { sent };
-                tracked.insert(original, original)?;
-                added.insert(sent);
+        let TcpSockets { open, listening } = TcpSockets::list()?;
+        for outgoing in open {
+            if conntrack
+                .get(outgoing)?
+                .is_none_or(|it| !it.has_seen_reply())
+            {
+                let is_server = listening.contains(&outgoing.source.port());
+                let original = if is_server {
+                    outgoing.reversed()
+                } else {
+                    outgoing
+                };
+                conntrack.insert(original, original)?;
+                added.insert(outgoing);
             }
         }
         io::Result::Ok(())
@@ -60,25 +70,25 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
     commit(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
     // Remove seeded entries whose sockets have closed, because conntrack may have missed the close.
-    for closed in added.difference(&Sockets::list()?.open) {
-        if tracked.get(*closed)?.is_some_and(|it| it.is_open()) {
-            tracked.remove(*closed)?;
+    for closed in added.difference(&TcpSockets::list()?.open) {
+        if conntrack.get(*closed)?.is_some_and(|it| it.is_open()) {
+            conntrack.remove(*closed)?;
         }
     }
     Ok(())
 }
 
 /// Undoes [`track`], unless an open connection still depends on NAT in the pod.
-pub(crate) fn release(member: &str) -> Result<(), GuardError> {
+pub(crate) fn release(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
         // Delete DNATed UDP flows, because the member will no longer move them to another endpoint.
-        conntrack::forget(|sent, reply| {
-            sent.protocol == Some(Protocol::Udp) && sent.destination != reply.source
+        conntrack::delete_matching(|outgoing, reply| {
+            outgoing.protocol == Some(Protocol::Udp) && outgoing.destination != reply.source
         })?;
-        let open = Sockets::list()?.open;
-        io::Result::Ok(untranslated(open.iter().copied())?.len() < open.len())
+        let open = TcpSockets::list()?.open;
+        io::Result::Ok(filter_without_nat(open.iter().copied())?.len() < open.len())
     };
-    let name = table(member);
+    let name = table_name(member);
     if has_table(TableFamily::Inet, &name) && !is_needed().unwrap_or(true) {
         remove_table(TableFamily::Inet, &name)?;
     }
@@ -86,12 +96,12 @@ pub(crate) fn release(member: &str) -> Result<(), GuardError> {
 }
 
 /// Returns the `connections` that have no NAT entry in the pod.
-pub(crate) fn untranslated(
+pub(crate) fn filter_without_nat(
     connections: impl Iterator<Item = Connection>,
 ) -> io::Result<Vec<Connection>> {
-    let (tracked, mut found) = (Tracked::open()?, Vec::new());
+    let (conntrack, mut found) = (ConntrackTable::open()?, Vec::new());
     for connection in connections {
-        if tracked.get(connection)?.is_none_or(|it| !it.has_nat()) {
+        if conntrack.get(connection)?.is_none_or(|it| !it.has_nat()) {
             found.push(connection);
         }
     }
@@ -106,39 +116,41 @@ pub(crate) fn untranslated(
 /// follow sequence numbers while a connection is encrypted, and would later treat its packets as
 /// invalid.
 pub(crate) fn adopt(
-    node: &Tracked,
+    node: &ConntrackTable,
     addresses: &[IpAddr],
     services: &BTreeSet<SocketAddr>,
 ) -> io::Result<Vec<Connection>> {
-    let pod = Tracked::open()?;
+    let pod = ConntrackTable::open()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
     // Consider only the pod's own addresses, because a privileged pod can bind sockets to other
     // hosts' addresses.
-    for sent in Sockets::list()?
+    for outgoing in TcpSockets::list()?
         .open
         .into_iter()
         .filter(|it| addresses.contains(&it.source.ip()))
     {
-        let in_pod = pod.get(sent)?.filter(|it| it.original == sent);
-        let leaving = in_pod.map_or(sent, |it| it.translated);
-        let is_service = services.contains(&leaving.destination);
-        let on_node = node.get(leaving)?;
+        let in_pod = pod.get(outgoing)?.filter(|it| it.original == outgoing);
+        let after_pod_nat = in_pod.map_or(outgoing, |it| it.translated);
+        let is_service = services.contains(&after_pod_nat.destination);
+        let on_node = node.get(after_pod_nat)?;
         match on_node {
             // The node saw only part of the handshake because the rest was encrypted, so remove its
             // half-open entry.
-            Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(leaving)?,
-            _ => node.accept_gaps(leaving)?,
+            Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(after_pod_nat)?,
+            _ => node.disable_window_check(after_pod_nat)?,
         }
-        match on_node.filter(|it| it.original == leaving && it.has_nat()) {
+        match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
             // Leave masqueraded connections on the node, because the server treats such a client as
             // an outsider.
-            Some(entry) if entry.translated.source.ip() != sent.source.ip() => {}
+            Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
             // Also move direct pod-to-pod connections, whose source port the node may have
             // rewritten to avoid a collision.
-            Some(entry) if is_service || entry.translated.destination == leaving.destination => {
-                movable.push((sent, leaving))
+            Some(entry)
+                if is_service || entry.translated.destination == after_pod_nat.destination =>
+            {
+                movable.push((outgoing, after_pod_nat))
             }
-            None if is_service => unknown.push(sent),
+            None if is_service => unknown.push(outgoing),
             _ => {}
         }
     }
@@ -159,12 +171,12 @@ pub(crate) fn adopt(
 /// Moves NAT entries from `node` to `pod`, pausing each connection meanwhile. Each pair holds a
 /// connection's addresses at the socket and after the pod's NAT.
 fn move_connections(
-    node: &Tracked,
-    pod: &Tracked,
+    node: &ConntrackTable,
+    pod: &ConntrackTable,
     connections: &[(Connection, Connection)],
 ) -> io::Result<()> {
     let mut writer = Writer::default();
-    for some in connections.chunks(BATCH_SIZE) {
+    for chunk in connections.chunks(BATCH_SIZE) {
         let (mut pause, mut resume) = (Batch::default(), Batch::default());
         for (
             Connection {
@@ -172,9 +184,12 @@ fn move_connections(
                 destination,
             },
             _,
-        ) in some
+        ) in chunk
         {
-            let set = format!("paused_{}", words(Family::of(source.ip())).1);
+            let set = format!(
+                "paused_{}",
+                family_keywords(Family::from_address(source.ip())).1
+            );
             let key = vec![
                 Field::Address(destination.ip()),
                 Field::Port(destination.port()),
@@ -185,14 +200,15 @@ fn move_connections(
             resume.delete(set, key);
         }
         writer.commit(PAUSE_TABLE, pause)?;
-        for &(sent, leaving) in some {
-            if let Some(Entry { translated, .. }) = node.get(leaving)?.filter(Entry::is_open) {
-                pod.remove(sent)?;
-                pod.insert(sent, translated)?;
-                node.remove(leaving)?;
+        for &(outgoing, after_pod_nat) in chunk {
+            if let Some(Entry { translated, .. }) = node.get(after_pod_nat)?.filter(Entry::is_open)
+            {
+                pod.remove(outgoing)?;
+                pod.insert(outgoing, translated)?;
+                node.remove(after_pod_nat)?;
                 // The insert can fail if a packet from the server creates the entry concurrently.
                 node.insert(translated, translated)
-                    .or_else(|_| node.accept_gaps(translated))?;
+                    .or_else(|_| node.disable_window_check(translated))?;
             }
         }
         writer.commit(PAUSE_TABLE, resume)?;
@@ -206,9 +222,9 @@ fn move_connections(
 fn pause_rules() -> String {
     let mut text = format!(
         "{}table inet {PAUSE_TABLE} {{\n",
-        without("inet", PAUSE_TABLE)
+        delete_table_commands("inet", PAUSE_TABLE)
     );
-    for (ip, version) in [Family::V4, Family::V6].map(words) {
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             text,
             "set paused_{version} {{ type {version}_addr . inet_service . inet_service; timeout 10s; }}\n\

@@ -11,7 +11,7 @@ use rustix::thread::{
 };
 
 /// Capabilities that the member keeps after startup.
-const KEPT: CapabilitySet = CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW);
+const RETAINED_CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW);
 
 /// Error dropping capabilities.
 #[derive(Debug, thiserror::Error)]
@@ -23,24 +23,24 @@ pub struct PrivilegeError {
 
 /// Returns whether the process has `CAP_NET_ADMIN`, which changing routes and firewall rules
 /// requires.
-pub fn can_administer_network() -> bool {
+pub fn has_net_admin() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
 }
 
 /// Drops all capabilities except `RETAINED_CAPABILITIES`. Call this while the process has one
 /// thread, because only threads created later inherit the result. Errors: Returns a
 /// [`PrivilegeError`]. The member can continue with the capabilities that it has.
-pub fn reduce() -> Result<(), PrivilegeError> {
-    let refused = |action| move |source| PrivilegeError { action, source };
-    let before = capabilities(None).map_err(refused("read the process's capabilities"))?;
-    let kept = before.permitted.intersection(KEPT);
+pub fn drop_unneeded() -> Result<(), PrivilegeError> {
+    let failed_to = |action| move |source| PrivilegeError { action, source };
+    let before = capabilities(None).map_err(failed_to("read the process's capabilities"))?;
+    let kept = before.permitted.intersection(RETAINED_CAPABILITIES);
     for capability in CapabilitySet::all().difference(kept).iter() {
         match remove_capability_from_bounding_set(capability) {
             // Ignore `EPERM` (no `CAP_SETPCAP`) and `EINVAL` (capability unknown to this kernel).
             // The bounding set matters only for executables that grant capabilities, which
             // `no_new_privs` already prevents.
             Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
-            Err(source) => return Err(refused("reduce the capability bounding set")(source)),
+            Err(source) => return Err(failed_to("reduce the capability bounding set")(source)),
         }
     }
     let sets = CapabilitySets {
@@ -48,11 +48,11 @@ pub fn reduce() -> Result<(), PrivilegeError> {
         permitted: kept,
         inheritable: kept,
     };
-    set_capabilities(None, sets).map_err(refused("drop capabilities"))?;
+    set_capabilities(None, sets).map_err(failed_to("drop capabilities"))?;
     for capability in kept.iter() {
         // Ambient capabilities let the `nft` child process work when the member is not root.
         configure_capability_in_ambient_set(capability, true)
-            .map_err(refused("set ambient capabilities"))?;
+            .map_err(failed_to("set ambient capabilities"))?;
     }
     Ok(())
 }

@@ -17,16 +17,17 @@ use runtime::{exit, hardening, logging, standard_output, traces};
 use tokio::sync::mpsc;
 
 use crate::cli::{
-    Cli, Command, Output, ReachArguments, ReregisterArguments, RunArguments, StatusArguments, Which,
+    Cli, Command, MemberArgs, OutputFormat, ReachArguments, ReregisterArguments, RunArguments,
+    StatusArguments,
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, table};
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, other_tunnels};
 use crate::node::{agent, inside, plugin, readiness, wait};
-use crate::pod::{self, PodError, Surroundings, probe};
-use crate::renewal::Renewal;
-use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
+use crate::pod::{self, PodEnvironment, PodError, probe};
+use crate::renewal::CredentialWatcher;
+use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
 use crate::{privileges, reach};
 
 /// An exit code and the error message to print.
@@ -37,7 +38,7 @@ impl Failure {
         Self(exit::USAGE, message.to_string())
     }
 
-    fn running(message: impl ToString) -> Self {
+    fn runtime(message: impl ToString) -> Self {
         Self(exit::FAILURE, message.to_string())
     }
 }
@@ -52,7 +53,7 @@ pub fn main() -> ExitCode {
     }
     let cli = Cli::parse();
     if let Err(error) = logging::init("gm-sidecar", &cli.log) {
-        runtime::complain!("gm-sidecar: {error}");
+        runtime::print_error!("gm-sidecar: {error}");
         return ExitCode::from(exit::USAGE);
     }
     let outcome = match cli.command {
@@ -62,25 +63,25 @@ pub fn main() -> ExitCode {
         Some(Command::Cleanup(arguments)) => cleanup(&arguments.config),
         Some(Command::Status(arguments)) => status(&arguments),
         Some(Command::Reregister(arguments)) => reregister(&arguments),
-        Some(Command::Pod) => in_pod(),
+        Some(Command::Pod) => run_pod(),
         Some(Command::Probe(arguments)) => {
-            probe::ask(arguments.probe, &arguments.socket).map_err(Failure::running)
+            probe::run(arguments.probe, &arguments.socket).map_err(Failure::runtime)
         }
         Some(Command::Reach(arguments)) => reach(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
-            readiness::probe().map_err(Failure::running)
+            readiness::probe().map_err(Failure::runtime)
         }
-        Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::running),
-        Some(Command::Wait) => wait::run().map_err(Failure::running),
+        Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::runtime),
+        Some(Command::Wait) => wait::run().map_err(Failure::runtime),
         Some(Command::Inside(arguments)) => {
-            inside::run(&arguments.uid, &arguments.command).map_err(Failure::running)
+            inside::run(&arguments.uid, &arguments.command).map_err(Failure::runtime)
         }
     };
     traces::finish();
     match outcome {
         Ok(()) => ExitCode::from(exit::OK),
         Err(Failure(code, message)) => {
-            runtime::complain!("gm-sidecar: {message}");
+            runtime::print_error!("gm-sidecar: {message}");
             ExitCode::from(code)
         }
     }
@@ -93,27 +94,29 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
         // On a terminal, validate before installing any rules: the user may be connected through an
         // interface that fail-close would block.
-        let config = Config::load(&path).map_err(refuse_untouched)?;
-        check::credentials(&config).map_err(refuse_untouched)?;
+        let config = Config::load(&path).map_err(preflight_failure)?;
+        check::credentials(&config).map_err(preflight_failure)?;
         let interfaces = runtime()?.block_on(check::interfaces(&config));
-        interfaces.map_err(refuse_untouched)?;
+        interfaces.map_err(preflight_failure)?;
     }
     // Install the firewall first, so that no protected traffic can leak during startup.
-    let (config, guarded) = runtime()?.block_on(async {
+    let (config, installed) = runtime()?.block_on(async {
         match Config::load(&path) {
             Ok(config) => {
-                let guarded = runner::close(&config).await.map_err(Failure::usage)?;
-                Ok((config, guarded))
+                let installed = runner::install_initial_firewall(&config)
+                    .await
+                    .map_err(Failure::usage)?;
+                Ok((config, installed))
             }
             Err(error) => {
-                if let Err(cause) = runner::close_despite(&path).await {
+                if let Err(cause) = runner::install_fallback_firewall(&path).await {
                     tracing::error!(%cause, "the firewall rules are unchanged");
                 }
                 Err(Failure::usage(error))
             }
         }
     })?;
-    if !privileges::can_administer_network() {
+    if !privileges::has_net_admin() {
         return Err(Failure::usage(
             "the capability CAP_NET_ADMIN is missing; run as root, or grant it to the container",
         ));
@@ -126,47 +129,47 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         "firewall rules active, starting"
     );
     let options = RunOptions {
-        remove_guard: arguments.remove_guard,
+        remove_firewall: arguments.remove_guard,
         ..RunOptions::default()
     };
-    let renewal = Renewal::new(&config);
+    let credential_watcher = CredentialWatcher::new(&config);
     runtime()?.block_on(async {
-        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::running)?;
+        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::runtime)?;
         let (sender, updates) = mpsc::channel(1);
-        let follower = tokio::spawn(renewal.follow(sender));
-        let inputs = Inputs {
+        let watch_task = tokio::spawn(credential_watcher.run(sender));
+        let inputs = RunnerInputs {
             updates,
             tables: crate::tables::Tables::default(),
             latest: LatestReport::default(),
             operator: None,
         };
-        let result = runner::run(config, guarded, options, inputs, trigger, shutdown).await;
-        follower.abort();
-        result.map(drop).map_err(explain)
+        let result = runner::run(config, installed, options, inputs, trigger, shutdown).await;
+        watch_task.abort();
+        result.map(drop).map_err(classify_error)
     })
 }
 
 /// Returns a usage error that also states that the host was not changed.
-fn refuse_untouched(fault: impl Display) -> Failure {
-    Failure::usage(format!("{fault}\nNothing was changed on this host."))
+fn preflight_failure(error: impl Display) -> Failure {
+    Failure::usage(format!("{error}\nNothing was changed on this host."))
 }
 
 /// Classifies `error` as a usage error (configuration or environment) or a runtime failure.
-fn explain(error: RunError) -> Failure {
+fn classify_error(error: RunError) -> Failure {
     match error {
-        RunError::Guard(_)
+        RunError::Firewall(_)
         | RunError::Network(
-            NetworkError::Refused { .. }
+            NetworkError::Rejected { .. }
             | NetworkError::TooManyRules(_)
             | NetworkError::DeviceGone(_),
-        ) => Failure::running(error),
+        ) => Failure::runtime(error),
         RunError::Network(
             NetworkError::Open(_)
             | NetworkError::Forbidden { .. }
             | NetworkError::NoInterface(_)
             | NetworkError::Stacked { .. }
             | NetworkError::Unused(_)
-            | NetworkError::Encrypting { .. }
+            | NetworkError::EncryptingTunnel { .. }
             | NetworkError::NoAddress { .. },
         )
         | RunError::Credentials(_)
@@ -177,56 +180,59 @@ fn explain(error: RunError) -> Failure {
 }
 
 /// Runs the member for a pod.
-fn in_pod() -> Result<(), Failure> {
+fn run_pod() -> Result<(), Failure> {
     // Unblock all signals. The node agent blocks signals in order to wait for them, and its
     // children inherit the mask.
     SigSet::empty()
         .thread_set_mask()
-        .map_err(Failure::running)?;
-    let surroundings = Surroundings::from_environment().map_err(Failure::usage)?;
+        .map_err(Failure::runtime)?;
+    let pod_env = PodEnvironment::from_environment().map_err(Failure::usage)?;
     // Install the firewall first, so that no protected traffic can leak during startup.
-    let guarded = runtime()?
-        .block_on(pod::close(&surroundings))
+    let installed = runtime()?
+        .block_on(pod::install_initial_firewall(&pod_env))
         .map_err(Failure::usage)?;
     let hardening = hardening::apply();
     tracing::info!(
-        pod = surroundings.name,
-        namespace = surroundings.namespace,
+        pod = pod_env.name,
+        namespace = pod_env.namespace,
         undumpable = hardening.undumpable,
         "firewall rules active, enrolling"
     );
     let handover = runtime()?.block_on(async {
-        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::running)?;
-        pod::run(surroundings, guarded, trigger, shutdown)
+        let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::runtime)?;
+        pod::run(pod_env, installed, trigger, shutdown)
             .await
             .map_err(|error| match error {
-                PodError::Run(error) => explain(error),
-                other => Failure::running(other),
+                PodError::Run(error) => classify_error(error),
+                other => Failure::runtime(other),
             })
     })?;
     // Dropping the tokio runtime has closed the sockets that the successor needs to bind.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over
-        .map_err(|error| Failure::running(format!("cannot hand over to the next process: {error}")))
+        .map_err(|error| Failure::runtime(format!("cannot hand over to the next process: {error}")))
 }
 
 fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
     let config = Config::load(path).map_err(Failure::usage)?;
-    let doubts = check::credentials(&config).map_err(Failure::usage)?;
+    let certificate_warnings = check::credentials(&config).map_err(Failure::usage)?;
     if !files_only {
         runtime()?
             .block_on(check::interfaces(&config))
             .map_err(Failure::usage)?;
     }
-    answer(format_args!("{}: valid\n", path.display()))?;
-    for warning in doubts.into_iter().chain(check::warnings(&config)) {
-        answer(format_args!("warning: {warning}\n"))?;
+    print_output(format_args!("{}: valid\n", path.display()))?;
+    for warning in certificate_warnings
+        .into_iter()
+        .chain(check::warnings(&config))
+    {
+        print_output(format_args!("warning: {warning}\n"))?;
     }
     if files_only {
         return Ok(());
     }
-    for obstacle in check::obstacles(&config) {
-        answer(format_args!(
+    for obstacle in check::startup_blockers(&config) {
+        print_output(format_args!(
             "warning: `run` would fail on this host: {obstacle}\n"
         ))?;
     }
@@ -236,7 +242,7 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
             .block_on(other_tunnels(&config.tun_device))
             .unwrap_or_default();
         if !devices.is_empty() {
-            answer(format_args!(
+            print_output(format_args!(
                 "note: other tunnels on this host: {}; their traffic on {} is dropped until a key \
                  server admits this member, except for flows listed in `allowClear`\n",
                 devices.join(", "),
@@ -250,8 +256,8 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
 fn cleanup(path: &Path) -> Result<(), Failure> {
     let config = Config::load(path).map_err(Failure::usage)?;
     let socket = config.control_socket();
-    if let Some(process) = client::listener(&socket) {
-        return Err(Failure::running(format!(
+    if let Some(process) = client::describe_listener(&socket) {
+        return Err(Failure::runtime(format!(
             "the member `{}` is running: {process} is listening on {}. Without its firewall rules protected traffic would leave unencrypted. Stop the member first, for example with `systemctl stop gm-sidecar`",
             config.name,
             socket.display()
@@ -260,37 +266,38 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
     let removed = crate::cleanup::remove(&config.name, &config.network, &config.tun_device);
     runtime()?.block_on(removed).map_err(|error| match error {
         RunError::Network(NetworkError::Open(_)) => Failure::usage(error),
-        _ => Failure::running(error),
+        _ => Failure::runtime(error),
     })?;
     match std::fs::remove_file(&socket) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(Failure::running(format!("{}: {error}", socket.display())))
+            Err(Failure::runtime(format!("{}: {error}", socket.display())))
         }
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 fn reach(arguments: ReachArguments) -> Result<(), Failure> {
-    let question = reach::Question {
+    let probe = reach::ReachProbe {
         target: SocketAddr::new(arguments.address, arguments.port),
-        means: arguments.protocol,
+        kind: arguments.protocol,
         source_port: arguments.source_port,
         through: arguments.through,
-        patience: Duration::from_secs(arguments.wait),
+        timeout: Duration::from_secs(arguments.wait),
     };
-    match &question.through {
+    match &probe.through {
         Some(device) if arguments.watch => {
-            let outcome = reach::watched(&question, device).map_err(Failure::running)?;
-            let text = serde_json::to_string(&outcome).map_err(Failure::running)?;
-            answer(format_args!("{text}\n"))
+            let outcome =
+                reach::probe_counting_plaintext(&probe, device).map_err(Failure::runtime)?;
+            let text = serde_json::to_string(&outcome).map_err(Failure::runtime)?;
+            print_output(format_args!("{text}\n"))
         }
-        _ => reach::reach(&question).map_err(Failure::running),
+        _ => reach::probe_host(&probe).map_err(Failure::runtime),
     }
 }
 
 /// Returns the control socket path of the selected member.
-fn control_socket(which: &Which) -> Result<PathBuf, Failure> {
-    match (&which.socket, &which.config) {
+fn control_socket(member: &MemberArgs) -> Result<PathBuf, Failure> {
+    match (&member.socket, &member.config) {
         (Some(socket), _) => Ok(socket.clone()),
         (None, Some(path)) => Ok(Config::load(path).map_err(Failure::usage)?.control_socket()),
         (None, None) => Err(Failure::usage("give --config FILE or --socket PATH")),
@@ -299,27 +306,27 @@ fn control_socket(which: &Which) -> Result<PathBuf, Failure> {
 
 fn reregister(arguments: &ReregisterArguments) -> Result<(), Failure> {
     let socket = control_socket(&arguments.which)?;
-    client::reregister(&socket, arguments.fresh).map_err(Failure::running)
+    client::reregister(&socket, arguments.fresh).map_err(Failure::runtime)
 }
 
 fn status(arguments: &StatusArguments) -> Result<(), Failure> {
     let socket = control_socket(&arguments.which)?;
-    let report = client::status(&socket).map_err(Failure::running)?;
+    let report = client::status(&socket).map_err(Failure::runtime)?;
     match arguments.output {
-        Output::Table => answer(format_args!("{}", table::render(&report))),
-        Output::Json => {
-            let text = serde_json::to_string_pretty(&report).map_err(Failure::running)?;
-            answer(format_args!("{text}\n"))
+        OutputFormat::Table => print_output(format_args!("{}", table::render(&report))),
+        OutputFormat::Json => {
+            let text = serde_json::to_string_pretty(&report).map_err(Failure::runtime)?;
+            print_output(format_args!("{text}\n"))
         }
     }
 }
 
 /// Writes to standard output.
-fn answer(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
-    standard_output::answer(text)
-        .map_err(|error| Failure::running(format!("cannot write to standard output: {error}")))
+fn print_output(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
+    standard_output::print_output(text)
+        .map_err(|error| Failure::runtime(format!("cannot write to standard output: {error}")))
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    crate::executor().map_err(Failure::running)
+    crate::build_runtime().map_err(Failure::runtime)
 }

@@ -16,20 +16,20 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::firewall::GuardError;
-use plaintext_counter::Watch;
+use crate::firewall::FirewallError;
+use plaintext_counter::PlaintextCounter;
 
 /// Payload that identifies our probe datagrams.
-const MARK: &[u8] = b"getvpn: are you there?";
+const PROBE_PAYLOAD: &[u8] = b"getvpn: are you there?";
 /// Time to wait for a response before retransmitting the probe.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// ICMP and ICMPv6 echo request types (RFC 792, RFC 4443 §4.1).
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
 
 /// Protocol of a reachability probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Means {
+pub enum ProbeKind {
     /// Open a TCP connection; a refused connection also counts as a response
     #[default]
     Tcp,
@@ -41,21 +41,21 @@ pub enum Means {
 
 /// Target and parameters of a reachability probe.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct ReachProbe {
     /// Address to probe. The port is ignored for ICMP.
     pub target: SocketAddr,
-    pub means: Means,
+    pub kind: ProbeKind,
     /// Local port, or 0 for an ephemeral port.
     pub source_port: u16,
     /// Device on which the response must arrive, or `None` for any device.
     pub through: Option<String>,
     /// Maximum time to wait for a response.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// Result of a probe that also counted plaintext packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Outcome {
+pub struct ProbeOutcome {
     /// Reason for the failure, or `None` if the host responded.
     pub error: Option<String>,
     /// Number of probe and response packets that bypassed the device and so were unencrypted.
@@ -64,18 +64,21 @@ pub struct Outcome {
 
 /// Runs the probe and counts its packets that bypass `device`. Fails if the counters cannot be
 /// installed or read. A missing response is reported in the outcome.
-pub fn watched(question: &Question, device: &str) -> Result<Outcome, GuardError> {
-    let watch = Watch::new(question, device)?;
-    let error = reach(question).err();
-    let clear = watch.packets()?;
-    Ok(Outcome { error, clear })
+pub fn probe_counting_plaintext(
+    probe: &ReachProbe,
+    device: &str,
+) -> Result<ProbeOutcome, FirewallError> {
+    let counter = PlaintextCounter::new(probe, device)?;
+    let error = probe_host(probe).err();
+    let clear = counter.packets()?;
+    Ok(ProbeOutcome { error, clear })
 }
 
 /// Sends the probe and waits for a response.
-pub fn reach(question: &Question) -> Result<(), String> {
-    let host = question.target.ip();
-    let seconds = question.patience.as_secs();
-    ask(question).map_err(|error| match (error.kind(), &question.through) {
+pub fn probe_host(probe: &ReachProbe) -> Result<(), String> {
+    let host = probe.target.ip();
+    let seconds = probe.timeout.as_secs();
+    send_probe(probe).map_err(|error| match (error.kind(), &probe.through) {
         (ErrorKind::TimedOut, None) => format!("{host} did not answer within {seconds} s"),
         (ErrorKind::TimedOut, Some(device)) => {
             format!("no response from {host} arrived on {device} within {seconds} s")
@@ -84,40 +87,44 @@ pub fn reach(question: &Question) -> Result<(), String> {
     })
 }
 
-fn ask(question: &Question) -> io::Result<()> {
-    let socket = socket(question)?;
-    if let Some(device) = &question.through {
-        take_only_from(&socket, if_nametoindex(device.as_str())?)?;
+fn send_probe(probe: &ReachProbe) -> io::Result<()> {
+    let socket = open_socket(probe)?;
+    if let Some(device) = &probe.through {
+        filter_by_interface(&socket, if_nametoindex(device.as_str())?)?;
     }
-    match (question.means, question.target) {
-        (Means::Tcp, _) => connect(&socket, question),
-        (Means::Udp, _) => exchange(socket, question, MARK),
-        (Means::Icmp, SocketAddr::V4(_)) => exchange(socket, question, &echo(ECHO_REQUEST)),
-        (Means::Icmp, SocketAddr::V6(_)) => exchange(socket, question, &echo(ECHO_REQUEST_V6)),
+    match (probe.kind, probe.target) {
+        (ProbeKind::Tcp, _) => connect(&socket, probe),
+        (ProbeKind::Udp, _) => exchange(socket, probe, PROBE_PAYLOAD),
+        (ProbeKind::Icmp, SocketAddr::V4(_)) => {
+            exchange(socket, probe, &echo_request(ECHO_REQUEST))
+        }
+        (ProbeKind::Icmp, SocketAddr::V6(_)) => {
+            exchange(socket, probe, &echo_request(ECHO_REQUEST_V6))
+        }
     }
 }
 
 /// Opens the probe's socket and binds it to the source port, if one is set.
-fn socket(question: &Question) -> io::Result<Socket> {
-    let (kind, protocol) = match (question.means, question.target) {
-        (Means::Tcp, _) => (Type::STREAM, Protocol::TCP),
-        (Means::Udp, _) => (Type::DGRAM, Protocol::UDP),
-        (Means::Icmp, SocketAddr::V4(_)) => (Type::DGRAM, Protocol::ICMPV4),
-        (Means::Icmp, SocketAddr::V6(_)) => (Type::DGRAM, Protocol::ICMPV6),
+fn open_socket(probe: &ReachProbe) -> io::Result<Socket> {
+    let (kind, protocol) = match (probe.kind, probe.target) {
+        (ProbeKind::Tcp, _) => (Type::STREAM, Protocol::TCP),
+        (ProbeKind::Udp, _) => (Type::DGRAM, Protocol::UDP),
+        (ProbeKind::Icmp, SocketAddr::V4(_)) => (Type::DGRAM, Protocol::ICMPV4),
+        (ProbeKind::Icmp, SocketAddr::V6(_)) => (Type::DGRAM, Protocol::ICMPV6),
     };
-    let domain = Domain::for_address(question.target);
+    let domain = Domain::for_address(probe.target);
     let socket = Socket::new(domain, kind, Some(protocol)).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => io::Error::other(
             "cannot send ICMP echo requests: this process's group is outside `net.ipv4.ping_group_range`",
         ),
         _ => error,
     })?;
-    if question.source_port != 0 {
-        let any: IpAddr = match question.target {
+    if probe.source_port != 0 {
+        let any: IpAddr = match probe.target {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let port = question.source_port;
+        let port = probe.source_port;
         socket
             .bind(&SocketAddr::new(any, port).into())
             .map_err(|error| {
@@ -128,58 +135,62 @@ fn socket(question: &Question) -> io::Result<Socket> {
 }
 
 /// Attaches a filter that accepts only packets from the interface with index `device`.
-fn take_only_from(socket: &Socket, device: u32) -> io::Result<()> {
+fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
     // BPF ancillary data offset of the packet's interface index.
-    let number = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
+    let ifindex_offset = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
     // The cast is lossless because opcodes have at most nine bits.
-    let instruction = |code: u32, otherwise: u8, operand: u32| {
-        SockFilter::new(code as u16, 0, otherwise, operand)
+    let instruction = |code: u32, jump_if_false: u8, operand: u32| {
+        SockFilter::new(code as u16, 0, jump_if_false, operand)
     };
     socket.attach_filter(&[
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, number as u32),
+        instruction(
+            libc::BPF_LD | libc::BPF_W | libc::BPF_ABS,
+            0,
+            ifindex_offset as u32,
+        ),
         instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, device),
         instruction(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
         instruction(libc::BPF_RET | libc::BPF_K, 0, 0),
     ])
 }
 
-fn connect(socket: &Socket, question: &Question) -> io::Result<()> {
+fn connect(socket: &Socket, probe: &ReachProbe) -> io::Result<()> {
     // Close with a reset. `TIME_WAIT` would hold the source port for a minute, and the next probe
     // may need it.
     socket.set_linger(Some(Duration::ZERO))?;
-    match socket.connect_timeout(&question.target.into(), question.patience) {
+    match socket.connect_timeout(&probe.target.into(), probe.timeout) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
         result => result,
     }
 }
 
 /// Builds an ICMP echo request. The kernel fills in the identifier and checksum.
-fn echo(kind: u8) -> Vec<u8> {
+fn echo_request(kind: u8) -> Vec<u8> {
     let mut message = vec![kind, 0, 0, 0, 0, 0, 0, 1];
-    message.extend(MARK);
+    message.extend(PROBE_PAYLOAD);
     message
 }
 
 /// Retransmits `message` until a datagram ending in `PROBE_PAYLOAD` arrives or the probe times out.
-fn exchange(socket: Socket, question: &Question, message: &[u8]) -> io::Result<()> {
-    socket.connect(&question.target.into())?;
+fn exchange(socket: Socket, probe: &ReachProbe, message: &[u8]) -> io::Result<()> {
+    socket.connect(&probe.target.into())?;
     let socket = UdpSocket::from(socket);
-    socket.set_read_timeout(Some(AGAIN))?;
-    let begin = Instant::now();
+    socket.set_read_timeout(Some(RETRANSMIT_INTERVAL))?;
+    let start = Instant::now();
     let mut last: Option<Instant> = None;
-    let mut answer = [0; 128];
-    while begin.elapsed() < question.patience {
-        if last.is_none_or(|last| last.elapsed() >= AGAIN) {
-            or_nothing(socket.send(message))?;
+    let mut response = [0; 128];
+    while start.elapsed() < probe.timeout {
+        if last.is_none_or(|last| last.elapsed() >= RETRANSMIT_INTERVAL) {
+            ignore_transient_errors(socket.send(message))?;
             last = Some(Instant::now());
         }
-        let length = or_nothing(socket.recv(&mut answer))?;
-        let answer = answer.get(..length).unwrap_or_default();
-        if answer.ends_with(MARK) {
+        let length = ignore_transient_errors(socket.recv(&mut response))?;
+        let response = response.get(..length).unwrap_or_default();
+        if response.ends_with(PROBE_PAYLOAD) {
             // Send a few more datagrams before exiting, because a peer that started later may not
             // have received any yet.
             for _ in 0..3 {
-                or_nothing(socket.send(message))?;
+                ignore_transient_errors(socket.send(message))?;
             }
             return Ok(());
         }
@@ -189,7 +200,7 @@ fn exchange(socket: Socket, question: &Question, message: &[u8]) -> io::Result<(
 
 /// Maps timeouts, interruptions and `ConnectionRefused` to zero bytes. `ConnectionRefused` only
 /// means that the peer was not listening yet.
-fn or_nothing(result: io::Result<usize>) -> io::Result<usize> {
+fn ignore_transient_errors(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(error)
             if matches!(
@@ -208,71 +219,71 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    fn question(target: SocketAddr, means: Means) -> Question {
-        Question {
+    fn test_probe(target: SocketAddr, kind: ProbeKind) -> ReachProbe {
+        ReachProbe {
             target,
-            means,
+            kind,
             source_port: 0,
             through: Some("lo".to_owned()),
-            patience: Duration::from_secs(30),
+            timeout: Duration::from_secs(30),
         }
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn a_refusal_is_an_answer_and_so_is_a_connection() {
+    fn accepted_and_refused_connections_count_as_responses() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
-        let question = question(address, Means::Tcp);
-        assert_eq!(reach(&question), Ok(()));
+        let probe = test_probe(address, ProbeKind::Tcp);
+        assert_eq!(probe_host(&probe), Ok(()));
         drop(listener);
-        assert_eq!(reach(&question), Ok(()));
+        assert_eq!(probe_host(&probe), Ok(()));
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn an_answer_that_comes_by_another_device_is_none() {
+    fn ignores_response_on_other_device() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
-        let question = Question {
-            patience: Duration::from_millis(100),
-            ..question(address, Means::Tcp)
+        let probe = ReachProbe {
+            timeout: Duration::from_millis(100),
+            ..test_probe(address, ProbeKind::Tcp)
         };
-        let socket = socket(&question).expect("a socket");
-        take_only_from(&socket, u32::MAX).expect("a filter");
-        let error = connect(&socket, &question).expect_err("no answer");
+        let socket = open_socket(&probe).expect("a socket");
+        filter_by_interface(&socket, u32::MAX).expect("a filter");
+        let error = connect(&socket, &probe).expect_err("no answer");
         assert_eq!(error.kind(), ErrorKind::TimedOut);
     }
 
     #[test]
-    fn an_address_without_a_way_is_an_error_that_names_it() {
+    fn unreachable_error_includes_address() {
         // A TCP connection to a multicast address always fails.
         let target = "224.0.0.1:9".parse().expect("an address");
-        let error = reach(&question(target, Means::Tcp)).expect_err("no answer");
+        let error = probe_host(&test_probe(target, ProbeKind::Tcp)).expect_err("no answer");
         assert!(error.starts_with("224.0.0.1: "), "{error}");
     }
 
     #[test]
-    fn hosts_that_ask_each_other_by_udp_hear_each_other() {
+    fn simultaneous_udp_probes_succeed() {
         // These ports are below the ephemeral range and are not used by the `keyserver` tests.
         let [one, other] = [31_510, 31_511].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let ask = |source: SocketAddr, target: SocketAddr| {
-            reach(&Question {
+        let probe_from = |source: SocketAddr, target: SocketAddr| {
+            probe_host(&ReachProbe {
                 source_port: source.port(),
-                ..question(target, Means::Udp)
+                ..test_probe(target, ProbeKind::Udp)
             })
         };
         std::thread::scope(|scope| {
-            let there = scope.spawn(|| ask(one, other));
-            assert_eq!(ask(other, one), Ok(()));
-            assert_eq!(there.join().expect("no panic"), Ok(()));
+            let peer = scope.spawn(|| probe_from(one, other));
+            assert_eq!(probe_from(other, one), Ok(()));
+            assert_eq!(peer.join().expect("no panic"), Ok(()));
         });
     }
 
     #[test]
-    fn an_echo_request_is_answered_or_the_setting_that_forbids_it_is_named() {
+    fn icmp_probe_succeeds_or_error_mentions_ping_group_range() {
         let target = "127.0.0.1:0".parse().expect("an address");
-        match reach(&question(target, Means::Icmp)) {
+        match probe_host(&test_probe(target, ProbeKind::Icmp)) {
             Ok(()) => {}
             Err(error) => assert!(error.contains("net.ipv4.ping_group_range"), "{error}"),
         }

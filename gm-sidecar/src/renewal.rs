@@ -6,39 +6,39 @@
 
 use std::path::PathBuf;
 
-use runtime::file_watcher::{PERIOD, Watched};
+use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use tokio::sync::mpsc;
 
 use crate::config::{Config, GroupConfig};
 use crate::credentials;
-use crate::runner::Update;
+use crate::runner::ConfigUpdate;
 
 /// Watcher for the credential files that a configuration references.
-pub struct Renewal {
+pub struct CredentialWatcher {
     config: Config,
-    watched: Watched,
+    watched: FileWatcher,
     /// Error from the last reload, if it failed.
-    refused: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Renewal {
+impl CredentialWatcher {
     /// Starts watching the credential files of `config`. Call this before reading the files, so
     /// that no change is missed.
     pub fn new(config: &Config) -> Self {
-        let files = config.groups.iter().flat_map(files);
+        let files = config.groups.iter().flat_map(credential_files);
         let files = files.map(|file| config.resolve(file)).collect();
         Self {
             config: config.clone(),
-            watched: Watched::new(files),
-            refused: None,
+            watched: FileWatcher::new(files),
+            last_error: None,
         }
     }
 
     /// Polls the files and sends reloaded credentials to `updates` until the channel closes.
-    pub async fn follow(mut self, updates: mpsc::Sender<Update>) {
+    pub async fn run(mut self, updates: mpsc::Sender<ConfigUpdate>) {
         loop {
-            tokio::time::sleep(PERIOD).await;
-            if let Some(update) = self.renewed()
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Some(update) = self.reload_if_changed()
                 && updates.send(update).await.is_err()
             {
                 return;
@@ -48,29 +48,29 @@ impl Renewal {
 
     /// Reloads the credentials if the files changed or the last reload failed. A reload can fail
     /// temporarily because a key and its certificate are written separately.
-    pub(crate) fn renewed(&mut self) -> Option<Update> {
-        if !self.watched.changed() && self.refused.is_none() {
+    pub(crate) fn reload_if_changed(&mut self) -> Option<ConfigUpdate> {
+        if !self.watched.changed() && self.last_error.is_none() {
             return None;
         }
         match credentials::group_settings(&self.config) {
             Ok(settings) => {
-                self.refused = None;
+                self.last_error = None;
                 tracing::info!("new credentials loaded; the next registration uses them");
-                Some(Update {
+                Some(ConfigUpdate {
                     config: self.config.clone(),
                     settings,
-                    made_anew: Vec::new(),
+                    recreated_groups: Vec::new(),
                 })
             }
             Err(error) => {
-                let words = error.to_string();
-                if self.refused.as_ref() != Some(&words) {
+                let message = error.to_string();
+                if self.last_error.as_ref() != Some(&message) {
                     tracing::warn!(
-                        error = words,
+                        error = message,
                         "the changed credentials are invalid; keeping the old ones"
                     );
                 }
-                self.refused = Some(words);
+                self.last_error = Some(message);
                 None
             }
         }
@@ -78,7 +78,7 @@ impl Renewal {
 }
 
 /// Returns the paths of a group's credential files.
-fn files(group: &GroupConfig) -> Vec<&PathBuf> {
+fn credential_files(group: &GroupConfig) -> Vec<&PathBuf> {
     let authentication = &group.authentication;
     let mut files: Vec<&PathBuf> = authentication.pre_shared_key_file.iter().collect();
     if let Some(certificate) = &authentication.certificate {
@@ -121,7 +121,7 @@ groups:
         certificate.der().to_vec()
     }
 
-    fn in_use(update: &Update) -> Vec<u8> {
+    fn leaf_certificate(update: &ConfigUpdate) -> Vec<u8> {
         match &update.settings[0].credentials {
             Credentials::Certificate(certificate) => certificate.chain[0].clone(),
             Credentials::PreSharedKey(_) => panic!("expected certificate credentials"),
@@ -129,30 +129,35 @@ groups:
     }
 
     #[test]
-    fn a_renewed_certificate_is_taken_once_and_a_damaged_one_never() {
+    fn reloads_renewed_certificate_once_and_ignores_invalid_file() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let home = directory.path();
         let key = KeyPair::generate().expect("a key");
         std::fs::write(home.join("member.key"), key.serialize_pem()).expect("written");
         certify(home, &key);
-        let mut authority = CertificateParams::default();
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = authority.self_signed(&key).expect("made");
-        std::fs::write(home.join("trust.pem"), authority.pem()).expect("written");
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = ca.self_signed(&key).expect("made");
+        std::fs::write(home.join("trust.pem"), ca.pem()).expect("written");
         std::fs::write(home.join("gm.yaml"), CONFIG).expect("written");
         let config = Config::load(&home.join("gm.yaml")).expect("valid");
 
-        let mut renewal = Renewal::new(&config);
-        assert!(renewal.renewed().is_none(), "nothing changed");
+        let mut watcher = CredentialWatcher::new(&config);
+        assert!(watcher.reload_if_changed().is_none(), "nothing changed");
         let second = certify(home, &key);
-        let update = renewal.renewed().expect("new credentials");
-        assert_eq!(in_use(&update), second);
-        assert!(renewal.renewed().is_none(), "already reloaded");
+        let update = watcher.reload_if_changed().expect("new credentials");
+        assert_eq!(leaf_certificate(&update), second);
+        assert!(watcher.reload_if_changed().is_none(), "already reloaded");
 
         std::fs::write(home.join("chain.pem"), "half a certif").expect("written");
-        assert!(renewal.renewed().is_none(), "the certificate is truncated");
+        assert!(
+            watcher.reload_if_changed().is_none(),
+            "the certificate is truncated"
+        );
         let third = certify(home, &key);
-        let update = renewal.renewed().expect("the certificate is valid again");
-        assert_eq!(in_use(&update), third);
+        let update = watcher
+            .reload_if_changed()
+            .expect("the certificate is valid again");
+        assert_eq!(leaf_certificate(&update), third);
     }
 }

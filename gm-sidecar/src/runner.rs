@@ -24,61 +24,61 @@ use runtime::shutdown::Shutdown;
 use runtime::{clock, entropy};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clone_detection::Signs;
+use crate::clone_detection::CloneDetector;
 use crate::config::Config;
 use crate::control::Command;
 use crate::datapath::{Handle, UnknownSpi};
-use crate::firewall::Guard;
-use crate::ike::{Arrival, IkeSockets, RekeyGroup};
+use crate::firewall::Firewall;
+use crate::ike::{IkeSockets, ReceivedDatagram, RekeyGroup};
 use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
 use crate::tables::{self, Tables};
-use crate::{network_policies, or_never};
-use drops::Drops;
+use crate::{await_or_pending, network_policies};
+use drops::DropLogLimiter;
 use enforcement::Enforcement;
-use event_log::Journal;
-use monitoring::{KernelNews, TICK};
+use event_log::EventLog;
+use monitoring::{KernelEvents, TICK_INTERVAL};
 
-pub use handover::{Handover, Inheritance};
-pub(crate) use start::close_with;
-pub use start::{RunError, close, close_despite, run};
+pub use handover::{Handover, HandoverState};
+pub(crate) use start::install_firewall_checked;
+pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
 /// Number of ticks for which the data path keeps encrypting queued packets after their flows switch
 /// to plaintext. Two ticks guarantee one full tick interval.
-const TICKS_TO_LEAVE: u8 = 2;
+const DRAIN_TICKS: u8 = 2;
 
 /// How long kernel updates are batched while the firewall blocks all traffic, such as when a member
 /// of many groups starts. Each update rewrites the rules of all groups.
-const GATHERED: Duration = Duration::from_secs(1);
+const ENFORCE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
-const LEAVE_LIMIT: Duration = Duration::from_millis(500);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct RunOptions {
     /// Whether to remove the firewall rules on a clean shutdown.
-    pub remove_guard: bool,
+    pub remove_firewall: bool,
     /// See [`GroupMember::open_until`].
     pub open_until: Option<Instant>,
     /// State received from the previous process, which is still handling packets.
-    pub inheritance: Option<Inheritance>,
+    pub inherited: Option<HandoverState>,
     /// Channel that yields the successor's connection if the shutdown is for a handover.
     pub successor: Option<oneshot::Receiver<UnixStream>>,
 }
 
 /// A new configuration for a running member, with its credentials loaded.
-pub struct Update {
+pub struct ConfigUpdate {
     pub config: Config,
     /// Settings and credentials for each group.
     pub settings: Vec<GroupSettings>,
     /// IDs of the groups that were deleted and recreated since the previous configuration.
-    pub made_anew: Vec<u32>,
+    pub recreated_groups: Vec<u32>,
 }
 
 /// Channels and shared state that connect a running member to its configuration source.
-pub struct Inputs {
+pub struct RunnerInputs {
     /// Receiver for configuration updates.
-    pub updates: mpsc::Receiver<Update>,
+    pub updates: mpsc::Receiver<ConfigUpdate>,
     /// Shared slot in which the runner publishes its status report.
     pub latest: LatestReport,
     /// The operator's address, from which the firewall must accept responses. `None` outside pods.
@@ -97,22 +97,22 @@ struct Runner {
     tables: Tables,
     /// Whether the installed NetworkPolicy rules differ from the configuration.
     policies_outdated: bool,
-    news: KernelNews,
+    kernel_events: KernelEvents,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,
-    journal: Journal,
+    event_log: EventLog,
     /// Protected interfaces that do not support multicast.
     without_multicast: Vec<String>,
     /// Remaining ticks for which queued packets are still encrypted after their flows switched to
     /// plaintext.
-    ticks_to_leave: u8,
+    drain_ticks: u8,
     /// Time at which pending state machine changes are applied to the kernel. `None` if nothing is
     /// pending.
     enforce_at: Option<Instant>,
     health: Health,
     latest: LatestReport,
     started: Instant,
-    drops: Drops,
+    drop_log: DropLogLimiter,
 }
 
 impl Runner {
@@ -120,18 +120,18 @@ impl Runner {
         &mut self,
         mut unknown_spis: Option<mpsc::Receiver<UnknownSpi>>,
         mut commands: mpsc::Receiver<Command>,
-        mut updates: mpsc::Receiver<Update>,
+        mut updates: mpsc::Receiver<ConfigUpdate>,
         mut shutdown: Shutdown,
     ) -> Result<(), NetworkError> {
-        let mut signs = Signs::open();
+        let mut clone_detector = CloneDetector::open();
         // Install the fail-close routes right away, in case another process removes the firewall
         // rules.
-        self.look_at_network().await;
+        self.check_network().await;
         let mut ticks: u64 = 0;
-        let mut ticker = tokio::time::interval(TICK);
+        let mut ticker = tokio::time::interval(TICK_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            self.move_outputs().await;
+            self.process_outputs().await;
             if let Some(gone) = self.enforcement.device_gone.take() {
                 return Err(gone);
             }
@@ -140,13 +140,13 @@ impl Runner {
             let unknown = unknown_spis.as_mut().map(mpsc::Receiver::recv);
             tokio::select! {
                 () = shutdown.wait() => return Ok(()),
-                news = self.news.next() => self.handle_news(news).await,
-                sign = signs.next() => {
-                    sign.tell(&mut self.member);
+                kernel_event = self.kernel_events.next() => self.handle_kernel_event(kernel_event).await,
+                clone_event = clone_detector.next() => {
+                    clone_event.notify(&mut self.member);
                     self.install_data_plane();
                 }
-                arrival = self.ike.receive() => self.handle_arrival(&arrival),
-                Some(unknown) = or_never(unknown) => self.handle_unknown_spi(&unknown),
+                datagram = self.ike.receive() => self.handle_datagram(&datagram),
+                Some(unknown) = await_or_pending(unknown) => self.handle_unknown_spi(&unknown),
                 Some(command) = commands.recv() => self.handle_command(command),
                 Some(update) = updates.recv() => self.reconfigure(update),
                 () = sleep_until(due) => {
@@ -160,13 +160,13 @@ impl Runner {
         }
     }
 
-    fn handle_arrival(&mut self, arrival: &Arrival) {
+    fn handle_datagram(&mut self, datagram: &ReceivedDatagram) {
         self.member.handle_datagram(
             clock::now(),
             clock::since_epoch().as_secs(),
-            arrival.local,
-            arrival.remote,
-            &arrival.payload,
+            datagram.local,
+            datagram.remote,
+            &datagram.payload,
             &mut entropy::fill,
         );
     }
@@ -183,14 +183,14 @@ impl Runner {
 
     fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Status(answer) => {
-                self.enforcement.count();
-                drop(answer.send(self.report()));
+            Command::Status(reply) => {
+                self.enforcement.refresh_counters();
+                drop(reply.send(self.report()));
             }
             Command::Reregister {
                 group_id,
                 fresh,
-                answer,
+                reply,
             } => {
                 let now = clock::now();
                 let mut count = 0;
@@ -201,45 +201,45 @@ impl Runner {
                     }
                 }
                 // Ignore a disconnected client. The re-registration proceeds regardless.
-                let _ = answer.send(count);
+                let _ = reply.send(count);
             }
         }
     }
 
     /// Processes the state machine's outputs until none are left.
-    async fn move_outputs(&mut self) {
+    async fn process_outputs(&mut self) {
         loop {
-            self.move_events().await;
+            self.process_events().await;
             if self.member.take_changed() {
-                self.follow_change();
+                self.schedule_enforcement();
             }
             let due = self.enforce_at.is_some_and(|at| at <= clock::now());
-            if due || self.enforcement.stale {
+            if due || self.enforcement.firewall_stale {
                 self.enforce_at = None;
                 self.enforce().await;
             }
-            if !self.move_datagrams().await {
+            if !self.send_datagrams().await {
                 return;
             }
         }
     }
 
-    async fn move_events(&mut self) {
+    async fn process_events(&mut self) {
         while let Some((index, key_server)) = self.member.poll_connect() {
             self.connect(index, key_server).await;
         }
         while let Some(event) = self.member.poll_event() {
-            self.journal.record(clock::now(), &event);
+            self.event_log.record(clock::now(), &event);
         }
     }
 
     /// Sends all pending datagrams. Returns whether the state machine may have more output.
-    async fn move_datagrams(&mut self) -> bool {
+    async fn send_datagrams(&mut self) -> bool {
         let mut sent = false;
         while let Some(transmit) = self.member.poll_transmit() {
             sent = true;
             if let Err(error) = self.ike.send(&transmit).await {
-                self.journal
+                self.event_log
                     .send_failed(clock::now(), transmit.remote, &error);
             }
         }
@@ -248,7 +248,7 @@ impl Runner {
 
     async fn connect(&mut self, index: usize, key_server: SocketAddr) {
         let from = self.config.local_interface.as_deref();
-        let source = self.network.source_towards(key_server.ip(), from).await;
+        let source = self.network.source_address_for(key_server.ip(), from).await;
         let local_port = self.ike.local_port(key_server);
         let now = clock::now();
         let Some(membership) = self.member.memberships_mut().get_mut(index) else {
@@ -256,7 +256,8 @@ impl Runner {
         };
         match source {
             Ok(address) => {
-                self.ike.speak_from(from.map(|_| address), key_server);
+                self.ike
+                    .set_source_address(from.map(|_| address), key_server);
                 let local = SocketAddr::new(address, local_port);
                 membership.handle_connect(now, local, key_server, &mut entropy::fill);
             }
@@ -269,11 +270,11 @@ impl Runner {
 
     /// Schedules a kernel update for a state change. New keys are installed without delay, because
     /// other members may already use them.
-    fn follow_change(&mut self) {
+    fn schedule_enforcement(&mut self) {
         let now = clock::now();
-        if self.enforcement.holds_back(&self.member.traffic_plan()) {
+        if self.enforcement.can_defer(&self.member.traffic_plan()) {
             self.install_data_plane();
-            self.enforce_at.get_or_insert(now + GATHERED);
+            self.enforce_at.get_or_insert(now + ENFORCE_BATCH_DELAY);
         } else {
             self.enforce_at = Some(now);
         }
@@ -285,26 +286,27 @@ impl Runner {
         let rekey_groups = self.join_rekey_groups();
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
-        if !self.tables.prepare(&plan, control_ports) {
+        if !self.tables.install_rosters(&plan, control_ports) {
             // Fail closed and retry: without its roster, a member-to-member rule would match
             // nothing.
             plan.closed = true;
-            self.enforce_at = Some(clock::now() + GATHERED);
+            self.enforce_at = Some(clock::now() + ENFORCE_BATCH_DELAY);
         }
         // Order the updates so that no packet is dropped in between. To start encrypting a flow,
         // update the data path, then the routes, then the firewall. To switch a flow to plaintext,
         // use the reverse order.
         let loosens = self.enforcement.loosens(&plan);
-        let guard_first = plan.closed || loosens;
-        if guard_first {
-            self.enforcement.set_guard(plan.clone(), &rekey_groups);
+        let firewall_first = plan.closed || loosens;
+        if firewall_first {
+            self.enforcement
+                .update_firewall(plan.clone(), &rekey_groups);
         }
         if loosens {
             self.enforcement.set_routes(&plan, &mut self.network).await;
         }
         // Briefly keep encrypting packets that entered the TUN device before the routes changed.
-        self.ticks_to_leave = if loosens && !plan.closed {
-            TICKS_TO_LEAVE
+        self.drain_ticks = if loosens && !plan.closed {
+            DRAIN_TICKS
         } else {
             0
         };
@@ -312,43 +314,50 @@ impl Runner {
         if !loosens {
             self.enforcement.set_routes(&plan, &mut self.network).await;
         }
-        if !guard_first {
-            self.enforcement.set_guard(plan.clone(), &rekey_groups);
+        if !firewall_first {
+            self.enforcement
+                .update_firewall(plan.clone(), &rekey_groups);
         }
-        self.tables.finish(&plan, self.data_path.tun_mtu().into());
-        self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
+        self.tables
+            .finish_plan_update(&plan, self.data_path.tun_mtu().into());
+        self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
-        self.judge_groups("activation", waiting, Membership::awaits_activation);
+        self.block_readiness_if("activation", waiting, Membership::awaits_activation);
         // An excluded member is not ready. Its keys stay valid for receiving until they expire, but
         // no member sends with them.
-        self.judge_groups("membership", "excluded from group", Membership::is_excluded);
+        self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
     }
 
     /// Sets the readiness blocker `blocker` if any group matches the predicate, and clears it
     /// otherwise.
-    fn judge_groups(&self, what: &'static str, words: &str, wrong: impl Fn(&Membership) -> bool) {
+    fn block_readiness_if(
+        &self,
+        blocker: &'static str,
+        reason: &str,
+        affected: impl Fn(&Membership) -> bool,
+    ) {
         let groups = self.member.memberships().iter();
-        let wrong: Vec<String> = groups
-            .filter(|group| wrong(group))
+        let affected: Vec<String> = groups
+            .filter(|group| affected(group))
             .map(|group| group.group_id().to_string())
             .collect();
-        if wrong.is_empty() {
-            self.health.unblock(what);
+        if affected.is_empty() {
+            self.health.unblock(blocker);
         } else {
             self.health
-                .block(what, format!("{words} {}", wrong.join(", ")));
+                .block(blocker, format!("{reason} {}", affected.join(", ")));
         }
     }
 
     /// Joins the multicast rekey groups and returns their addresses.
     fn join_rekey_groups(&mut self) -> Vec<SocketAddr> {
         let memberships = self.member.memberships().iter();
-        let wanted = memberships.filter_map(|membership| {
+        let desired = memberships.filter_map(|membership| {
             let group = self.config.group(membership.group_id());
             let sources = group.map(|group| group.rekey_sources.clone());
             Some((membership.rekey_group()?, sources.unwrap_or_default()))
         });
-        let groups = RekeyGroup::collect(wanted);
+        let groups = RekeyGroup::merge(desired);
         self.ike
             .set_rekey_groups(&groups, &self.enforcement.interfaces);
         groups.iter().map(|group| group.address).collect()
@@ -357,7 +366,7 @@ impl Runner {
     /// Installs the state machine's current SAs and policy in the data path.
     fn install_data_plane(&self) {
         let mut data_plane = self.member.data_plane();
-        if self.ticks_to_leave > 0 {
+        if self.drain_ticks > 0 {
             for group in &mut data_plane.groups {
                 group.direction = Direction::Both;
             }
@@ -375,32 +384,32 @@ impl Runner {
 
     /// Leaves the groups and stops the data path. Keeps the firewall rules unless `remove_firewall`
     /// is set.
-    async fn end(mut self, remove_guard: bool) -> Result<(), RunError> {
+    async fn shutdown(mut self, remove_firewall: bool) -> Result<(), RunError> {
         let now = clock::now();
         let mut leaving = false;
         for membership in self.member.memberships_mut() {
             leaving |= membership.leave(now, &mut entropy::fill);
         }
         if leaving {
-            let deadline = tokio::time::Instant::now() + LEAVE_LIMIT;
-            self.move_outputs().await;
-            while let Ok(arrival) = tokio::time::timeout_at(deadline, self.ike.receive()).await {
-                self.handle_arrival(&arrival);
+            let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
+            self.process_outputs().await;
+            while let Ok(datagram) = tokio::time::timeout_at(deadline, self.ike.receive()).await {
+                self.handle_datagram(&datagram);
                 if let Some(event) = self.member.poll_event() {
-                    self.journal.record(clock::now(), &event);
+                    self.event_log.record(clock::now(), &event);
                     break;
                 }
             }
         }
-        if remove_guard {
+        if remove_firewall {
             self.network.remove().await?;
         } else {
-            self.network.leave().await;
+            self.network.restore_rp_filters().await;
         }
         self.data_path.shutdown();
-        if remove_guard {
+        if remove_firewall {
             network_policies::remove(&self.config.name)?;
-            Guard::remove(&self.config.name)?;
+            Firewall::remove(&self.config.name)?;
             tables::remove(&self.config.name)?;
         } else {
             tracing::info!("the firewall rules stay active; `gm-sidecar cleanup` removes them");
@@ -412,5 +421,5 @@ impl Runner {
 }
 
 async fn sleep_until(at: Option<Instant>) {
-    or_never(at.map(|at| tokio::time::sleep_until(at.into()))).await;
+    await_or_pending(at.map(|at| tokio::time::sleep_until(at.into()))).await;
 }

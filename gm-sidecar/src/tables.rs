@@ -23,23 +23,23 @@ use runtime::{clock, lock};
 use tokio::sync::Notify;
 
 use crate::config::Config;
-use crate::firewall::{GuardError, TableFamily, remove_table};
+use crate::firewall::{FirewallError, TableFamily, remove_table};
 use crate::netfilter::elements::Writer;
-use crate::{open_connections, or_never};
-use flows::Rules;
+use crate::{await_or_pending, open_connections};
+use flows::RuleInputs;
 use monitor::Monitor;
 use roster::RosterTable;
 use services::ServiceTable;
 
 /// The readiness blocker for tables that could not be written.
-const TABLES: &str = "services";
+const TABLES_BLOCKER: &str = "services";
 /// The readiness blocker for a pod that may not be on the other members' rosters yet.
-const ROSTER: &str = "roster";
+const ROSTER_BLOCKER: &str = "roster";
 
 /// Removes the roster and Service tables of `member`, if there are any.
-pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(TableFamily::Inet, &services::name(member))?;
-    remove_table(TableFamily::Inet, &roster::name(member))?;
+pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+    remove_table(TableFamily::Inet, &services::table_name(member))?;
+    remove_table(TableFamily::Inet, &roster::table_name(member))?;
     open_connections::release(member)
 }
 
@@ -53,7 +53,7 @@ pub struct Tables {
 
 /// Identity and join state of a member's pod.
 #[derive(Default)]
-pub(crate) struct Pod {
+pub(crate) struct PodInfo {
     /// `NAMESPACE/NAME`. Session affinity hashes it to spread the clients over the endpoints.
     pub(crate) name: String,
     /// The pod's UID, if the node agent runs the member.
@@ -64,25 +64,25 @@ pub(crate) struct Pod {
 
 #[derive(Default)]
 struct State {
-    pod: Pod,
+    pod: PodInfo,
     monitor: Monitor,
     /// Feed settings, or `None` if the member has no feed.
     settings: Option<Settings>,
     replicas: BTreeMap<u32, Replica>,
     /// Services listed in the configuration.
-    configured: Items,
+    configured_services: Items,
     /// IDs of the groups that have a member-to-member rule and therefore need a roster.
-    active: BTreeSet<u32>,
+    roster_groups: BTreeSet<u32>,
     /// Whether hellos and probes may be sent, which requires that they would be encrypted.
     can_send: bool,
     /// Size of a probe packet in bytes, including the IP header.
     mtu: usize,
     /// State of the installed tables. `None` until the member starts, because another process may
     /// still own them.
-    kernel: Option<Kernel>,
+    kernel: Option<KernelTables>,
 }
 
-struct Kernel {
+struct KernelTables {
     member: String,
     health: Health,
     device: String,
@@ -95,7 +95,7 @@ struct Kernel {
 }
 
 impl Tables {
-    pub(crate) fn new(pod: Pod) -> Self {
+    pub(crate) fn new(pod: PodInfo) -> Self {
         let tables = Self::default();
         tables.state().pod = pod;
         tables
@@ -106,7 +106,7 @@ impl Tables {
     }
 
     /// Applies `change` to the state and writes the resulting `Changes` to the kernel.
-    fn modify(&self, change: impl FnOnce(&mut State) -> Changes) -> Result<(), GuardError> {
+    fn modify(&self, change: impl FnOnce(&mut State) -> Changes) -> Result<(), FirewallError> {
         let mut state = self.state();
         let changes = change(&mut state);
         self.changed.notify_waiters();
@@ -124,7 +124,7 @@ impl Tables {
     }
 
     /// Sets the groups whose feeds the member follows.
-    pub(crate) fn follow(&self, settings: Option<Settings>) {
+    pub(crate) fn set_feed_settings(&self, settings: Option<Settings>) {
         if self.state().settings == settings {
             return;
         }
@@ -154,24 +154,25 @@ impl Tables {
     }
 
     /// Waits until every group has sent a snapshot.
-    pub(crate) async fn synchronized(&self) {
-        self.wait(|state| state.unsynchronized().is_none()).await;
+    pub(crate) async fn wait_for_sync(&self) {
+        self.wait(|state| state.first_unsynced_group().is_none())
+            .await;
     }
 
     /// Waits until the member has started and feed updates are being written to the kernel.
-    pub(crate) async fn started(&self) {
+    pub(crate) async fn wait_until_started(&self) {
         self.wait(|state| state.kernel.is_some()).await;
     }
 
     /// Applies a message from a group's feed. Returns whether the message must be acknowledged.
-    pub(crate) fn handle(&self, group_id: u32, response: Response) -> Result<bool, GuardError> {
+    pub(crate) fn handle(&self, group_id: u32, response: Response) -> Result<bool, FirewallError> {
         let mut needs_ack = false;
         self.modify(|state| {
             let replica = state.replicas.get_mut(&group_id);
             let changes = replica.and_then(|it| it.handle(response, clock::now()));
             needs_ack = changes.is_some();
-            if state.settings.is_some() && state.unsynchronized().is_none() {
-                state.configured = Items::default();
+            if state.settings.is_some() && state.first_unsynced_group().is_none() {
+                state.configured_services = Items::default();
             }
             changes.unwrap_or_default()
         })?;
@@ -188,16 +189,16 @@ impl Tables {
     }
 
     /// Takes ownership of the nftables tables and writes the current state to them.
-    pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), GuardError> {
+    pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
         let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
         self.modify(|state| {
             // Keep an existing roster table up to date, because the previous process's rules depend
             // on it until a new plan is installed.
             if roster.exists() {
-                state.active = state.replicas.keys().copied().collect();
+                state.roster_groups = state.replicas.keys().copied().collect();
             }
-            state.configured = Items::from(&config.services);
-            let kernel = state.kernel.insert(Kernel {
+            state.configured_services = Items::from(&config.services);
+            let kernel = state.kernel.insert(KernelTables {
                 member: config.name.clone(),
                 health,
                 device: config.tun_device.clone(),
@@ -219,7 +220,7 @@ impl Tables {
         if self.state().settings.is_none() {
             // `verify` retries after an error.
             let _ = self.modify(|state| {
-                state.configured = Items::from(&config.services);
+                state.configured_services = Items::from(&config.services);
                 Changes::everything()
             });
         }
@@ -227,18 +228,18 @@ impl Tables {
 
     /// Installs the rosters that `plan` needs. Returns `false` on failure, in which case the member
     /// must fail closed.
-    pub(crate) fn prepare(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
+    pub(crate) fn install_rosters(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         if groups.is_empty() {
             return true;
         }
         let _ = self.modify(|state| {
-            let is_new = !groups.is_subset(&state.active);
-            state.active.extend(&groups);
+            let is_new = !groups.is_subset(&state.roster_groups);
+            state.roster_groups.extend(&groups);
             // Pause hellos and probes until the routes for the new roster are installed.
             state.can_send &= !is_new;
             if let Some(kernel) = &mut state.kernel {
-                let rules = Some(Rules {
+                let rules = Some(RuleInputs {
                     plan: plan.clone(),
                     device: kernel.device.clone(),
                     own_mark: kernel.mark,
@@ -266,15 +267,15 @@ impl Tables {
 
     /// Removes the rosters that `plan` does not need. Call this after `plan` has taken effect.
     /// `mtu` is the TUN device's MTU.
-    pub(crate) fn finish(&self, plan: &TrafficPlan, mtu: usize) {
+    pub(crate) fn finish_plan_update(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         // `verify` retries after an error.
         let _ = self.modify(|state| {
             (state.can_send, state.mtu) = (!plan.closed, mtu);
-            if state.active == groups {
+            if state.roster_groups == groups {
                 return Changes::default();
             }
-            state.active = groups;
+            state.roster_groups = groups;
             state.remove_unused();
             Changes::everything()
         });
@@ -285,7 +286,8 @@ impl Tables {
         let _ = self.modify(|state| {
             if let Some(kernel) = &mut state.kernel {
                 kernel.services.verify();
-                kernel.roster.is_current &= state.active.is_empty() || kernel.roster.exists();
+                kernel.roster.is_current &=
+                    state.roster_groups.is_empty() || kernel.roster.exists();
             }
             Changes::default()
         });
@@ -298,7 +300,7 @@ impl Tables {
             let due = self.state().next_timeout();
             tokio::select! {
                 () = changed => {}
-                () = or_never(due.map(|at| tokio::time::sleep_until(at.into()))) => {
+                () = await_or_pending(due.map(|at| tokio::time::sleep_until(at.into()))) => {
                     let _ = self.modify(|state| state.handle_timeout(clock::now()));
                 }
             }
@@ -307,7 +309,7 @@ impl Tables {
 }
 
 impl State {
-    fn follows(&self, group_id: u32) -> bool {
+    fn is_subscribed(&self, group_id: u32) -> bool {
         let mut groups = self.settings.iter().flat_map(|it| &it.groups);
         groups.any(|it| it.group_id == group_id)
     }
@@ -315,19 +317,19 @@ impl State {
     /// Removes the replicas of groups that the pod has left, unless a rule still uses their roster.
     fn remove_unused(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
-        replicas.retain(|id, _| self.follows(*id) || self.active.contains(id));
+        replicas.retain(|id, _| self.is_subscribed(*id) || self.roster_groups.contains(id));
         self.replicas = replicas;
     }
 
     /// Returns a group that has not sent a snapshot yet.
-    fn unsynchronized(&self) -> Option<u32> {
+    fn first_unsynced_group(&self) -> Option<u32> {
         let mut replicas = self.replicas.iter();
         replicas.find_map(|(id, it)| it.items().is_none().then_some(*id))
     }
 
     fn next_timeout(&self) -> Option<Instant> {
         let timeouts = self.replicas.iter().flat_map(|(id, replica)| {
-            let sends = self.can_send && self.active.contains(id);
+            let sends = self.can_send && self.roster_groups.contains(id);
             [
                 replica.next_expiry(),
                 replica.next_hello().filter(|_| sends),
@@ -340,44 +342,47 @@ impl State {
         let mut changes = Changes::default();
         for (id, replica) in &mut self.replicas {
             changes.members.extend(replica.expire(now).members);
-            if self.can_send && self.active.contains(id) {
+            if self.can_send && self.roster_groups.contains(id) {
                 probes::send_hellos(&replica.hellos(now));
             }
         }
         changes
     }
 
-    fn write(&mut self, changes: &Changes) -> Result<(), GuardError> {
-        let waiting = self.unsynchronized();
+    fn write(&mut self, changes: &Changes) -> Result<(), FirewallError> {
+        let waiting = self.first_unsynced_group();
         let followed: Vec<u32> = self
             .replicas
             .keys()
             .copied()
-            .filter(|id| self.follows(*id))
+            .filter(|id| self.is_subscribed(*id))
             .collect();
         let Some(kernel) = &mut self.kernel else {
             return Ok(());
         };
         let active: Vec<&Replica> = self
-            .active
+            .roster_groups
             .iter()
             .filter_map(|id| self.replicas.get(id))
             .collect();
         let waiting = waiting.or_else(|| {
             let is_admitted = |id: &u32| self.replicas.get(id).is_some_and(Replica::is_admitted);
-            self.active.iter().copied().find(|id| !is_admitted(id))
+            self.roster_groups
+                .iter()
+                .copied()
+                .find(|id| !is_admitted(id))
         });
         match waiting {
             Some(id) => kernel.health.block(
-                ROSTER,
+                ROSTER_BLOCKER,
                 format!("waiting for the operator's feed of group {id}"),
             ),
-            None => kernel.health.unblock(ROSTER),
+            None => kernel.health.unblock(ROSTER_BLOCKER),
         }
         let sources = followed
             .iter()
             .filter_map(|id| self.replicas.get(id)?.items());
-        let sources: Vec<&Items> = sources.chain([&self.configured]).collect();
+        let sources: Vec<&Items> = sources.chain([&self.configured_services]).collect();
         let default = Settings::default();
         let settings = self.settings.as_ref().unwrap_or(&default);
         if !active.is_empty() || sources.iter().any(|it| !it.ports.is_empty()) {
@@ -391,10 +396,10 @@ impl State {
             .update(&mut kernel.writer, &sources, settings, changes);
         let result = roster.and_then(|new_steps| Ok(services? || new_steps));
         match &result {
-            Ok(_) => kernel.health.unblock(TABLES),
+            Ok(_) => kernel.health.unblock(TABLES_BLOCKER),
             Err(error) => {
                 tracing::error!(%error, "cannot update the roster or the Service NAT rules; retrying");
-                kernel.health.block(TABLES, error.to_string());
+                kernel.health.block(TABLES_BLOCKER, error.to_string());
             }
         }
         if (result? || changes.everything) && self.settings.is_some() {
@@ -405,7 +410,7 @@ impl State {
     }
 }
 
-impl Kernel {
+impl KernelTables {
     fn track_connections(&mut self) {
         if !std::mem::replace(&mut self.is_tracking, true)
             && let Err(error) = open_connections::track(&self.member)

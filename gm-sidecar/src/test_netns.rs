@@ -4,7 +4,7 @@
 use std::process::Command;
 
 /// Runs `work` on a new thread in a new network namespace.
-pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn in_new_netns(work: impl FnOnce() + Send + 'static) {
     std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
         work();
@@ -15,11 +15,11 @@ pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
 
 /// Builds a single-threaded tokio runtime.
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
-    crate::executor().expect("a runtime")
+    crate::build_runtime().expect("a runtime")
 }
 
 /// Runs `ip` with space-separated arguments and asserts that it succeeds.
-pub(crate) fn ip(words: &str) {
-    let status = Command::new("ip").args(words.split(' ')).status();
-    assert!(status.expect("ip runs").success(), "ip {words}");
+pub(crate) fn ip(arguments: &str) {
+    let status = Command::new("ip").args(arguments.split(' ')).status();
+    assert!(status.expect("ip runs").success(), "ip {arguments}");
 }

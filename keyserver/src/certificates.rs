@@ -8,10 +8,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Renewal and expiry times of a certificate, in seconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dates {
+pub struct CertificateDates {
     /// Time at which the certificate is due for renewal.
     pub renewal: i64,
-    pub end: i64,
+    pub expiry: i64,
 }
 
 /// Reads the renewal and expiry times of the first certificate in `path`, or returns `None` if it
@@ -19,16 +19,16 @@ pub struct Dates {
 ///
 /// Renewal is due `renew_before` seconds before expiry, but not before half of the lifetime has
 /// passed.
-pub fn dates(path: &Path, renew_before: u64) -> Option<Dates> {
+pub fn read_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     let chain = runtime::pem::read_certificates(path).ok()?;
     let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;
     let validity = certificate.validity();
-    let end = validity.not_after.timestamp();
-    let half = (end - validity.not_before.timestamp()) / 2;
-    let left = i64::try_from(renew_before).unwrap_or(i64::MAX).min(half);
-    Some(Dates {
-        renewal: end - left,
-        end,
+    let expiry = validity.not_after.timestamp();
+    let half = (expiry - validity.not_before.timestamp()) / 2;
+    let remaining = i64::try_from(renew_before).unwrap_or(i64::MAX).min(half);
+    Some(CertificateDates {
+        renewal: expiry - remaining,
+        expiry,
     })
 }
 
@@ -37,18 +37,21 @@ pub fn dates(path: &Path, renew_before: u64) -> Option<Dates> {
 /// A missing certificate counts as expired, and an unparsable one as valid for
 /// `MAX_REMAINING_VALIDITY`. The rest of the chain is ignored because a peer may send unneeded
 /// certificates.
-pub fn end_of_peer(chain: Option<&[CertificateDer<'_>]>) -> Instant {
+pub fn peer_expiry(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let now = runtime::clock::now();
-    let Some(own) = chain.and_then(<[_]>::first) else {
+    let Some(leaf) = chain.and_then(<[_]>::first) else {
         return now;
     };
-    let end = X509Certificate::from_der(own)
+    let expiry = X509Certificate::from_der(leaf)
         .ok()
         .and_then(|(_, certificate)| {
             u64::try_from(certificate.validity().not_after.timestamp()).ok()
         });
-    let left = |end| Duration::from_secs(end).saturating_sub(runtime::clock::since_epoch());
-    now + end.map_or(LONGEST, left).min(LONGEST)
+    let remaining =
+        |expiry| Duration::from_secs(expiry).saturating_sub(runtime::clock::since_epoch());
+    now + expiry
+        .map_or(MAX_REMAINING_VALIDITY, remaining)
+        .min(MAX_REMAINING_VALIDITY)
 }
 
 /// Returns whether the peer's leaf certificate allows the `serverAuth` extended key usage
@@ -56,9 +59,9 @@ pub fn end_of_peer(chain: Option<&[CertificateDer<'_>]>) -> Instant {
 ///
 /// This distinguishes key servers from administrators, whose client-only certificates come from the
 /// same CA.
-pub fn is_of_a_server(chain: Option<&[CertificateDer<'_>]>) -> bool {
-    let own = chain.and_then(<[_]>::first);
-    let Some(Ok((_, certificate))) = own.map(|own| X509Certificate::from_der(own)) else {
+pub fn allows_server_auth(chain: Option<&[CertificateDer<'_>]>) -> bool {
+    let leaf = chain.and_then(<[_]>::first);
+    let Some(Ok((_, certificate))) = leaf.map(|leaf| X509Certificate::from_der(leaf)) else {
         return false;
     };
     match certificate.extended_key_usage() {
@@ -70,20 +73,20 @@ pub fn is_of_a_server(chain: Option<&[CertificateDer<'_>]>) -> bool {
 }
 
 /// Returns the host part of `host:port`, which is the name to verify the certificate against.
-pub(crate) fn host_of(address: &str) -> &str {
+pub(crate) fn host_name(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
 /// Upper limit applied to a peer certificate's remaining validity: ten years.
-const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
+const MAX_REMAINING_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_tells_its_end_and_is_renewed_after_half_of_its_life_at_the_earliest() {
+    fn renewal_is_not_due_before_half_of_lifetime() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("c.pem");
         let key = rcgen::KeyPair::generate().expect("key");
@@ -93,11 +96,14 @@ mod tests {
         params.not_after = rcgen::date_time_ymd(2031, 1, 2);
         let certificate = params.self_signed(&key).expect("certificate");
         std::fs::write(&path, certificate.pem()).expect("written");
-        let end = 1_925_078_400;
-        for (renew_before, left) in [(3600, 3600), (30 * 86_400, 86_400), (u64::MAX, 86_400)] {
-            let renewal = end - left;
-            assert_eq!(dates(&path, renew_before), Some(Dates { renewal, end }));
+        let expiry = 1_925_078_400;
+        for (renew_before, remaining) in [(3600, 3600), (30 * 86_400, 86_400), (u64::MAX, 86_400)] {
+            let renewal = expiry - remaining;
+            assert_eq!(
+                read_dates(&path, renew_before),
+                Some(CertificateDates { renewal, expiry })
+            );
         }
-        assert_eq!(dates(&directory.path().join("absent.pem"), 0), None);
+        assert_eq!(read_dates(&directory.path().join("absent.pem"), 0), None);
     }
 }

@@ -26,12 +26,12 @@ pub enum IkeError {
     PreSharedKeys(#[from] ConfigError),
     #[error("authentication.preSharedKeysFile: {}: {identity} has two keys; keep one", path.display())]
     Duplicate { path: PathBuf, identity: String },
-    #[error("{field}: {identity} cannot be used: {what}")]
+    #[error("{field}: {identity} cannot be used: {reason}")]
     Identity {
         field: &'static str,
         identity: String,
         /// Description of the problem and its remedy.
-        what: &'static str,
+        reason: &'static str,
     },
     #[error("authentication.certificate.{field}: {}: {cause}", path.display())]
     Certificate {
@@ -44,56 +44,56 @@ pub enum IkeError {
 /// Credentials for authenticating G-IKEv2 and GDOI registrations.
 pub struct Credentials {
     /// The key server's identity and authentication credentials for G-IKEv2.
-    pub members: responder::Credentials,
+    pub gikev2: responder::Credentials,
     /// Credentials for members that use GDOI.
-    pub routers: Routers,
+    pub gdoi: GdoiCredentials,
 }
 
 /// Credentials for authenticating GDOI registrations. Empty by default.
 #[derive(Default)]
-pub struct Routers {
+pub struct GdoiCredentials {
     /// Pre-shared keys, looked up by the member's IP address.
-    keys: Arc<KeyTable>,
+    keys: Arc<PskTable>,
     /// The certificate, if it has an RSA key.
     certificate: Option<gdoi::phase1::Credentials>,
 }
 
-impl Routers {
+impl GdoiCredentials {
     /// Enables GDOI on `core` with these credentials.
-    pub fn hand_to(self, core: &mut KeyServer) {
-        core.serve_gdoi(Box::new(SharedTable(self.keys)));
+    pub fn install(self, core: &mut KeyServer) {
+        core.serve_gdoi(Box::new(SharedPskTable(self.keys)));
         core.set_gdoi_certificate(self.certificate);
     }
 }
 
 /// Loads the credentials from the files that `config` references.
-pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
+pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
     let authentication = &config.authentication;
     let path = authentication.pre_shared_keys_file.as_deref();
-    let keys = path.map(KeyTable::load).transpose()?.map(Arc::new);
-    let shared = || keys.clone().map(SharedTable);
+    let keys = path.map(PskTable::load).transpose()?.map(Arc::new);
+    let shared = || keys.clone().map(SharedPskTable);
     let files = authentication.certificate.as_ref();
-    let (certificate, key) = files.map(from_files).transpose()?.unzip();
+    let (certificate, key) = files.map(load_certificate).transpose()?.unzip();
     let identity = own_identity(&config.identity, certificate.as_ref())?;
     if let (Some(files), Some(own)) = (files, &certificate)
-        && let Err(error) = own.can_prove(&identity)
-        && error.is_in_files()
+        && let Err(error) = own.check_identity(&identity)
+        && error.is_file_error()
     {
-        return Err(unusable("chainFile", &files.chain_file, error));
+        return Err(certificate_error("chainFile", &files.chain_file, error));
     }
     // GDOI supports only RSA keys, so ignore a certificate with any other key type.
-    let for_routers = certificate.as_ref().zip(key).and_then(|(own, key)| {
+    let gdoi_certificate = certificate.as_ref().zip(key).and_then(|(own, key)| {
         gdoi::phase1::Credentials::new(identity.clone(), own, key.as_bytes()).ok()
     });
     Ok(Credentials {
-        members: responder::Credentials {
+        gikev2: responder::Credentials {
             identity,
             pre_shared_keys: shared().map(|keys| -> Box<dyn PreSharedKeys> { Box::new(keys) }),
             certificate,
         },
-        routers: Routers {
+        gdoi: GdoiCredentials {
             keys: keys.unwrap_or_default(),
-            certificate: for_routers,
+            certificate: gdoi_certificate,
         },
     })
 }
@@ -103,7 +103,7 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
 /// Returns one warning for each problem that is uncertain or affects only some members. Fails with
 /// [`IkeError`] if the certificate is outside its validity period, or if it cannot authenticate the
 /// configured identity and there are no pre-shared keys.
-pub fn doubts(
+pub fn check_certificate(
     config: &Config,
     credentials: &responder::Credentials,
     unix_time: u64,
@@ -112,22 +112,22 @@ pub fn doubts(
     let Some((files, own)) = files.zip(credentials.certificate.as_ref()) else {
         return Ok(Vec::new());
     };
-    let refuse = |cause: String| unusable("chainFile", &files.chain_file, cause);
-    let mut doubts = Vec::new();
-    if let Err(error) = own.can_prove(&credentials.identity) {
+    let to_error = |cause: String| certificate_error("chainFile", &files.chain_file, cause);
+    let mut warnings = Vec::new();
+    if let Err(error) = own.check_identity(&credentials.identity) {
         if credentials.pre_shared_keys.is_none() {
-            return Err(refuse(error.to_string()));
+            return Err(to_error(error.to_string()));
         }
-        doubts.push(format!(
+        warnings.push(format!(
             "members without a pre-shared key cannot register: {}",
-            refuse(error.to_string())
+            to_error(error.to_string())
         ));
     }
-    match own.as_seen_by_peers(unix_time) {
+    match own.verify_own_chain(unix_time) {
         Ok(()) => {}
-        Err(error) if error.is_temporal() => {
+        Err(error) if error.is_validity_period_error() => {
             let remedy = "renew the certificate, or set the clock of this host";
-            return Err(refuse(format!("{error}; {remedy}")));
+            return Err(to_error(format!("{error}; {remedy}")));
         }
         Err(error) => {
             let hint = match error {
@@ -136,37 +136,37 @@ pub fn doubts(
                 }
                 _ => "",
             };
-            doubts.push(format!(
+            warnings.push(format!(
                 "members that trust only the CAs in trustFile will reject this key server: {error}{hint}"
             ));
         }
     }
-    Ok(doubts)
+    Ok(warnings)
 }
 
 fn own_identity(
     identity: &IdentityPattern,
     certificate: Option<&CertificateCredentials>,
 ) -> Result<Identification, IkeError> {
-    let refuse = |what| IkeError::Identity {
+    let to_error = |reason| IkeError::Identity {
         field: "identity",
         identity: identity.to_string(),
-        what,
+        reason,
     };
     match identity.kind {
         IdentityKind::DistinguishedName => {
             let own = certificate.ok_or_else(|| {
-                refuse(
+                to_error(
                     "a DistinguishedName identity requires authentication.certificate, which is not set",
                 )
             })?;
             own.distinguished_name()
-                .map_err(|_| refuse("the certificate in chainFile cannot be read"))
+                .map_err(|_| to_error("the certificate in chainFile cannot be read"))
         }
         IdentityKind::Fqdn
         | IdentityKind::KeyId
         | IdentityKind::Address
-        | IdentityKind::FqdnByPreSharedKey => identification(identity).map_err(refuse),
+        | IdentityKind::FqdnByPreSharedKey => identification(identity).map_err(to_error),
     }
 }
 
@@ -192,18 +192,21 @@ fn identification(identity: &IdentityPattern) -> Result<Identification, &'static
 }
 
 /// Loads the certificate credentials from `files`. Also returns the DER-encoded private key.
-fn from_files(files: &CertificateFiles) -> Result<(CertificateCredentials, Secret), IkeError> {
+fn load_certificate(
+    files: &CertificateFiles,
+) -> Result<(CertificateCredentials, Secret), IkeError> {
     let chain = read_chain("chainFile", &files.chain_file)?;
-    let refuse_key = |error: &dyn Display| unusable("keyFile", &files.key_file, error);
-    let key = pem::read_private_key(&files.key_file).map_err(|error| refuse_key(&error))?;
+    let key_error = |error: &dyn Display| certificate_error("keyFile", &files.key_file, error);
+    let key = pem::read_private_key(&files.key_file).map_err(|error| key_error(&error))?;
     let key = Secret::from_slice(Zeroizing::new(key).secret_der());
-    let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| refuse_key(&error))?;
-    let refuse_trust = |error: &dyn Display| unusable("trustFile", &files.trust_file, error);
-    let lists =
-        pem::read_revocation_lists(&files.trust_file).map_err(|error| refuse_trust(&error))?;
+    let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| key_error(&error))?;
+    let trust_error =
+        |error: &dyn Display| certificate_error("trustFile", &files.trust_file, error);
+    let crls =
+        pem::read_revocation_lists(&files.trust_file).map_err(|error| trust_error(&error))?;
     let trust_anchors = TrustAnchors::new(read_chain("trustFile", &files.trust_file)?)
-        .and_then(|anchors| anchors.with_revocation_lists(lists.iter().map(|it| it.to_vec())))
-        .map_err(|error| refuse_trust(&error))?;
+        .and_then(|anchors| anchors.with_revocation_lists(crls.iter().map(|it| it.to_vec())))
+        .map_err(|error| trust_error(&error))?;
     let credentials = CertificateCredentials {
         chain,
         signer: Arc::new(signer),
@@ -213,11 +216,12 @@ fn from_files(files: &CertificateFiles) -> Result<(CertificateCredentials, Secre
 }
 
 fn read_chain(field: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, IkeError> {
-    let found = pem::read_certificates(path).map_err(|error| unusable(field, path, error))?;
+    let found =
+        pem::read_certificates(path).map_err(|error| certificate_error(field, path, error))?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
 }
 
-fn unusable(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
+fn certificate_error(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
     IkeError::Certificate {
         field,
         path: path.to_owned(),
@@ -227,31 +231,31 @@ fn unusable(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
 
 /// Pre-shared keys by identity.
 #[derive(Default)]
-struct KeyTable {
+struct PskTable {
     keys: BTreeMap<Identification, Secret>,
     /// Keys shared by several hosts, indexed by FQDN pattern. A key for the exact host name takes
     /// precedence.
     shared: BTreeMap<IdentityPattern, Secret>,
 }
 
-impl KeyTable {
+impl PskTable {
     fn load(path: &Path) -> Result<Self, IkeError> {
         let (mut keys, mut shared) = (BTreeMap::new(), BTreeMap::new());
         for entry in config::pre_shared_keys(path)? {
             let key = Secret::from_slice(&entry.key);
-            let pattern =
+            let is_pattern =
                 entry.identity.kind == IdentityKind::Fqdn && entry.identity.value.contains('*');
-            let other = if pattern {
+            let previous = if is_pattern {
                 shared.insert(entry.identity.clone(), key)
             } else {
-                let refuse = |what| IkeError::Identity {
+                let to_error = |reason| IkeError::Identity {
                     field: "authentication.preSharedKeysFile",
                     identity: entry.identity.to_string(),
-                    what,
+                    reason,
                 };
-                keys.insert(identification(&entry.identity).map_err(refuse)?, key)
+                keys.insert(identification(&entry.identity).map_err(to_error)?, key)
             };
-            if other.is_some() {
+            if previous.is_some() {
                 return Err(IkeError::Duplicate {
                     path: path.to_owned(),
                     identity: entry.identity.to_string(),
@@ -277,15 +281,15 @@ impl KeyTable {
 }
 
 /// Pre-shared key table used by both G-IKEv2 and GDOI.
-struct SharedTable(Arc<KeyTable>);
+struct SharedPskTable(Arc<PskTable>);
 
-impl PreSharedKeys for SharedTable {
+impl PreSharedKeys for SharedPskTable {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
         self.0.key(identity)
     }
 }
 
-impl gdoi::responder::PreSharedKeys for SharedTable {
+impl gdoi::responder::PreSharedKeys for SharedPskTable {
     fn key(&self, address: IpAddr) -> Option<&Secret> {
         self.0.keys.get(&Identification::address(address))
     }
@@ -296,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_names_find_their_key_in_any_case() {
+    fn fqdn_lookup_is_case_insensitive() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("psk.yaml");
         let key = "0b".repeat(32);
@@ -305,7 +309,7 @@ mod tests {
             format!("- {{ identity: {{ type: FQDN, value: M-1.member }}, key: {key} }}\n"),
         )
         .expect("written");
-        let table = KeyTable::load(&path)
+        let table = PskTable::load(&path)
             .map_err(|error| error.to_string())
             .expect("loads");
         let found = table
@@ -326,7 +330,7 @@ mod tests {
         };
         let text = entry("edge.wan.member.getvpn", "0b") + &entry("*.wan.member.getvpn", "0c");
         std::fs::write(&path, text).expect("written");
-        let table = KeyTable::load(&path)
+        let table = PskTable::load(&path)
             .map_err(|error| error.to_string())
             .expect("loads");
         let first = |name: &str| Some(table.key(&Identification::fqdn(name))?.as_bytes()[0]);
@@ -336,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_the_certificate_was_not_issued_for_is_refused() {
+    fn rejects_key_that_does_not_match_certificate() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = |name: &str| directory.path().join(name);
         let files = CertificateFiles {
@@ -346,23 +350,23 @@ mod tests {
         };
         let key = || rcgen::KeyPair::generate().expect("a key pair");
         let (own, other) = (key(), key());
-        let mut authority = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
-        authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let certificate = authority.self_signed(&own).expect("a certificate").pem();
+        let mut ca = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
+        ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let certificate = ca.self_signed(&own).expect("a certificate").pem();
         for path in [&files.chain_file, &files.trust_file] {
             std::fs::write(path, &certificate).expect("written");
         }
         for (key, usable) in [(&own, true), (&other, false)] {
             std::fs::write(&files.key_file, key.serialize_pem()).expect("written");
-            let own = from_files(&files).map_err(|error| error.to_string());
+            let own = load_certificate(&files).map_err(|error| error.to_string());
             let (own, _) = own.expect("readable");
             let subject = own.distinguished_name().expect("a subject");
-            assert_eq!(own.can_prove(&subject).is_ok(), usable);
+            assert_eq!(own.check_identity(&subject).is_ok(), usable);
         }
     }
 
     #[test]
-    fn a_second_key_for_a_member_is_refused() {
+    fn rejects_duplicate_psk() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("psk.yaml");
         let entry = |name: &str| {
@@ -372,7 +376,7 @@ mod tests {
             )
         };
         std::fs::write(&path, entry("m-1") + &entry("M-1")).expect("written");
-        let error = KeyTable::load(&path).err().expect("two keys");
+        let error = PskTable::load(&path).err().expect("two keys");
         assert!(matches!(error, IkeError::Duplicate { .. }), "{error}");
     }
 }

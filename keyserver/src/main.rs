@@ -3,7 +3,7 @@
 /// Allocator that zeroizes freed memory, because the keys in the replicated state pass through many
 /// buffers.
 #[global_allocator]
-static MEMORY: runtime::memory::Erasing = runtime::memory::Erasing;
+static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::ZeroizingAllocator;
 
 fn main() -> std::process::ExitCode {
     runtime::set_version!();

@@ -6,17 +6,17 @@ use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
 /// Returns the log message for an audit event from `keyserver-core`.
-pub(crate) fn of(event: &AuditEvent) -> &'static Message {
+pub(crate) fn for_event(event: &AuditEvent) -> &'static Message {
     match event {
         AuditEvent::Registered { .. } => &REGISTERED,
         AuditEvent::RegisteredWithoutQuorum { .. } => &REGISTERED_WITHOUT_QUORUM,
         AuditEvent::QuorumLost => &QUORUM_LOST,
         AuditEvent::QuorumRestored { .. } => &QUORUM_RESTORED,
-        AuditEvent::StoodStill { .. } => &STOOD_STILL,
+        AuditEvent::Suspended { .. } => &HOST_SUSPENDED,
         AuditEvent::KeysReset { .. } => &KEYS_RESET,
-        AuditEvent::EvictionRepeated { .. } => &EVICTION_REPEATED,
+        AuditEvent::EvictionReapplied { .. } => &EVICTION_REPEATED,
         AuditEvent::MemberAhead { .. } => &MEMBER_AHEAD,
-        AuditEvent::Refused { .. } => &REGISTRATION_REFUSED,
+        AuditEvent::RegistrationDenied { .. } => &REGISTRATION_REFUSED,
         AuditEvent::Authenticated { .. } => &AUTHENTICATED,
         AuditEvent::Rejected {
             reason: RejectReason::Authentication(_),
@@ -34,7 +34,7 @@ pub(crate) fn of(event: &AuditEvent) -> &'static Message {
             ..
         } => &POLICY_UNUSABLE,
         AuditEvent::Left { .. } => &MEMBER_LEFT,
-        AuditEvent::CertificateEnded { .. } => &CERTIFICATE_ENDED,
+        AuditEvent::CertificateExpired { .. } => &CERTIFICATE_EXPIRED,
         AuditEvent::Removed { .. } => &MEMBERS_REMOVED,
         AuditEvent::Rekeyed { .. } => &REKEYED,
         AuditEvent::Acknowledged { .. } => &REKEY_ACKNOWLEDGED,
@@ -78,7 +78,7 @@ runtime::messages! {
         cisco: "`COOP_KS_REACH`",
         kubernetes: "Event `QuorumRestored` of the group",
     }
-    STOOD_STILL {
+    HOST_SUSPENDED {
         code: "stood_still",
         severity: Warning,
         text: "this machine was suspended or its clock jumped forward: the primary replaces all keys and sends members the group's time",
@@ -210,7 +210,7 @@ runtime::messages! {
         cisco: "`cgmGdoiKeyServerGmDeleted`",
         kubernetes: "",
     }
-    CERTIFICATE_ENDED {
+    CERTIFICATE_EXPIRED {
         code: "member_certificate_ended",
         severity: Warning,
         text: "a member's certificate expired before it registered with a new one; excluding the member and replacing all keys",
@@ -371,7 +371,7 @@ runtime::messages! {
         cisco: "`COOP_KS_UNAUTH`",
         kubernetes: "condition `SigningKeyReady` of the group, reason `KeyServerMismatch`",
     }
-    REFUSED_BY_PEER {
+    REJECTED_BY_PEER {
         code: "refused_by_peer",
         severity: Warning,
         text: "a peer rejected this key server",
@@ -379,7 +379,7 @@ runtime::messages! {
         cisco: "`COOP_CONFIG_MISMATCH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
-    NOT_COOPERATING {
+    WAITING_FOR_CLUSTER {
         code: "not_cooperating",
         severity: Info,
         text: "this key server is waiting for the Raft cluster",
@@ -387,7 +387,7 @@ runtime::messages! {
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
-    COOPERATION_CHANGED {
+    MEMBERSHIP_CHANGED {
         code: "cooperation_changed",
         severity: Info,
         text: "changing the Raft membership",

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crds::admin::status::GroupStatus;
-use gikev2::rekey::key_tree::LEAVES;
+use gikev2::rekey::key_tree::MAX_LEAVES;
 use gikev2::responder::RejectReason;
-use keyserver_core::audit::RefusalCause;
+use keyserver_core::audit::RejectionCause;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
-use runtime::message::Counts;
+use runtime::message::EventCountCollector;
 
 pub use labels::{
-    GroupInfoLabel, GroupLabel, PeerLabel, ReasonLabel, RegistrationResult, RekeyResult,
-    ResultLabel, StateLabel, UseLabel,
+    CertificateLabel, GroupInfoLabel, GroupLabel, PeerLabel, ReasonLabel, RegistrationResult,
+    RekeyResult, ResultLabel, StateLabel,
 };
 
 use crate::messages;
-use crate::raft::transport::Exchanged;
+use crate::raft::transport::TrafficStats;
 
 /// The metrics of one key server. Clones share the same values. See [`Self::new`] for the help text
 /// of each metric. Timestamps are in seconds since the Unix epoch.
@@ -35,10 +35,10 @@ pub struct Metrics {
     pub term: Gauge,
     pub commit_lag: Gauge,
     pub voters: Family<StateLabel, Gauge>,
-    pub peers_refused: Counter,
+    pub peers_rejected: Counter,
     pub connections_renewed: Counter,
     pub peer_messages: Family<PeerLabel, Counter>,
-    pub peer_octets: Family<PeerLabel, Counter>,
+    pub peer_bytes: Family<PeerLabel, Counter>,
     pub volume_free: Gauge,
     pub volume_size: Gauge,
     pub group_info: Family<GroupInfoLabel, Gauge>,
@@ -53,63 +53,64 @@ pub struct Metrics {
     pub acknowledgement_seconds: Histogram,
     pub registration_seconds: Family<ResultLabel, Histogram>,
     pub registration_rejected: Family<ReasonLabel, Counter>,
-    pub certificate_expiry: Family<UseLabel, Gauge>,
-    pub certificate_renewal: Family<UseLabel, Gauge>,
+    pub certificate_expiry: Family<CertificateLabel, Gauge>,
+    pub certificate_renewal: Family<CertificateLabel, Gauge>,
 }
 
 /// Helper that creates metrics and adds them to a registry.
-struct Figures(Registry);
+struct RegistryBuilder(Registry);
 
-impl Figures {
-    fn add<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
-        self.add_with(name, help, M::default())
+impl RegistryBuilder {
+    fn register_default<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+        self.register(name, help, M::default())
     }
 
-    fn add_with<M: Metric + Clone>(&mut self, name: &str, help: &str, metric: M) -> M {
+    fn register<M: Metric + Clone>(&mut self, name: &str, help: &str, metric: M) -> M {
         self.0.register(name, help, metric.clone());
         metric
     }
 }
 
 /// Converts a count to the `i64` that gauges and trace fields use, saturating at `i64::MAX`.
-pub(crate) fn figure(count: impl TryInto<i64>) -> i64 {
+pub(crate) fn saturating_i64(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }
 
 impl Metrics {
     /// Creates the metrics and a registry that exports them with the prefix `getvpn_`.
     pub fn new() -> (Self, Arc<Registry>) {
-        let seconds: fn() -> Histogram = || Histogram::new(exponential_buckets(0.001, 2.0, 16));
-        let mut figures = Figures(Registry::with_prefix("getvpn"));
+        let latency_histogram: fn() -> Histogram =
+            || Histogram::new(exponential_buckets(0.001, 2.0, 16));
+        let mut builder = RegistryBuilder(Registry::with_prefix("getvpn"));
         let metrics = Self {
-primary: figures.add("keyserver_primary", "1 while this key server is primary"),
-quorum: figures.add("keyserver_quorum", "1 while this key server is part of a quorum; 0 when no new keys can be created"),
-term: figures.add("keyserver_raft_term", "Current Raft term"),
-commit_lag: figures.add("keyserver_raft_commit_lag_entries", "Raft log entries that this key server has not applied yet"),
-voters: figures.add("keyserver_voters", "Voting key servers by reachability from the primary; reported only by the primary"),
-peers_refused: figures.add("keyserver_peers_refused", "Connections and messages that did not come from a key server of this group"),
-connections_renewed: figures.add("keyserver_connections_renewed", "Connections to other key servers that were replaced before they expired"),
-peer_messages: figures.add("keyserver_peer_messages", "Messages sent to and received from each of the other key servers"),
-peer_octets: figures.add("keyserver_peer_octets", "Bytes of the messages sent to and received from each of the other key servers"),
-volume_free: figures.add("keyserver_volume_free_octets", "Free bytes on the volume with the data directory; the key server exits when the volume is full"),
-volume_size: figures.add("keyserver_volume_size_octets", "Size of the volume with the data directory"),
-group_info: figures.add("keyserver_group_info", "1 for each group, labelled with its group ID"),
-members_capacity: figures.add("keyserver_members_capacity", "Maximum number of members in a group"),
-members: figures.add("keyserver_members", "Members registered with a group"),
-gdoi_members: figures.add("keyserver_gdoi_members", "Registered members that use GDOI; reported only for groups that allow GDOI"),
-sender_ids_free: figures.add("sender_ids_free", "Sender-IDs a group can grant before a new epoch"),
-sender_ids_capacity: figures.add("sender_ids_capacity", "Sender-IDs a group can grant in one epoch"),
-next_rekey: figures.add("next_rekey_timestamp_seconds", "When the next planned rekey of a group is due"),
-traffic_key_expiry: figures.add("traffic_key_expiry_timestamp_seconds", "Earliest time at which members run out of traffic keys for any of the traffic that the group protects"),
-rekeys: figures.add("rekey", "Rekeys by result; each is counted by the key server that created it"),
-acknowledgement_seconds: figures.add_with("rekey_acknowledgement_seconds", "Time from the commit of a rekey to a member's acknowledgement", seconds()),
-registration_seconds: figures.add_with("registration_seconds", "Time from the first datagram of a registration to its completion", Family::new_with_constructor(seconds)),
-registration_rejected: figures.add("registration_rejected", "Registrations and messages that were rejected"),
-certificate_expiry: figures.add("certificate_expiry_timestamp_seconds", "When a certificate in use expires"),
-certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When a certificate in use is due for renewal"),
+primary: builder.register_default("keyserver_primary", "1 while this key server is primary"),
+quorum: builder.register_default("keyserver_quorum", "1 while this key server is part of a quorum; 0 when no new keys can be created"),
+term: builder.register_default("keyserver_raft_term", "Current Raft term"),
+commit_lag: builder.register_default("keyserver_raft_commit_lag_entries", "Raft log entries that this key server has not applied yet"),
+voters: builder.register_default("keyserver_voters", "Voting key servers by reachability from the primary; reported only by the primary"),
+peers_rejected: builder.register_default("keyserver_peers_refused", "Connections and messages that did not come from a key server of this group"),
+connections_renewed: builder.register_default("keyserver_connections_renewed", "Connections to other key servers that were replaced before they expired"),
+peer_messages: builder.register_default("keyserver_peer_messages", "Messages sent to and received from each of the other key servers"),
+peer_bytes: builder.register_default("keyserver_peer_octets", "Bytes of the messages sent to and received from each of the other key servers"),
+volume_free: builder.register_default("keyserver_volume_free_octets", "Free bytes on the volume with the data directory; the key server exits when the volume is full"),
+volume_size: builder.register_default("keyserver_volume_size_octets", "Size of the volume with the data directory"),
+group_info: builder.register_default("keyserver_group_info", "1 for each group, labelled with its group ID"),
+members_capacity: builder.register_default("keyserver_members_capacity", "Maximum number of members in a group"),
+members: builder.register_default("keyserver_members", "Members registered with a group"),
+gdoi_members: builder.register_default("keyserver_gdoi_members", "Registered members that use GDOI; reported only for groups that allow GDOI"),
+sender_ids_free: builder.register_default("sender_ids_free", "Sender-IDs a group can grant before a new epoch"),
+sender_ids_capacity: builder.register_default("sender_ids_capacity", "Sender-IDs a group can grant in one epoch"),
+next_rekey: builder.register_default("next_rekey_timestamp_seconds", "When the next planned rekey of a group is due"),
+traffic_key_expiry: builder.register_default("traffic_key_expiry_timestamp_seconds", "Earliest time at which members run out of traffic keys for any of the traffic that the group protects"),
+rekeys: builder.register_default("rekey", "Rekeys by result; each is counted by the key server that created it"),
+acknowledgement_seconds: builder.register("rekey_acknowledgement_seconds", "Time from the commit of a rekey to a member's acknowledgement", latency_histogram()),
+registration_seconds: builder.register("registration_seconds", "Time from the first datagram of a registration to its completion", Family::new_with_constructor(latency_histogram)),
+registration_rejected: builder.register_default("registration_rejected", "Registrations and messages that were rejected"),
+certificate_expiry: builder.register_default("certificate_expiry_timestamp_seconds", "When a certificate in use expires"),
+certificate_renewal: builder.register_default("certificate_renewal_timestamp_seconds", "When a certificate in use is due for renewal"),
 };
-        metrics.begin_with_zeros();
-        let Figures(mut registry) = figures;
+        metrics.init_series();
+        let RegistryBuilder(mut registry) = builder;
         registry.register(
             "build",
             "Build information",
@@ -117,13 +118,13 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         );
         registry
             .sub_registry_with_prefix("keyserver")
-            .register_collector(Box::new(Counts(messages::ALL)));
+            .register_collector(Box::new(EventCountCollector(messages::ALL)));
         (metrics, Arc::new(registry))
     }
 
     /// Initializes every labelled series to zero. Prometheus cannot detect the first increment of a
     /// series that did not exist before.
-    fn begin_with_zeros(&self) {
+    fn init_series(&self) {
         for result in RekeyResult::LABELS {
             drop(self.rekeys.get_or_create(&ResultLabel { result }));
         }
@@ -131,7 +132,7 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
             let label = ResultLabel { result };
             drop(self.registration_seconds.get_or_create(&label));
         }
-        let reasons = RejectReason::LABELS.iter().chain(RefusalCause::LABELS);
+        let reasons = RejectReason::LABELS.iter().chain(RejectionCause::LABELS);
         for reason in reasons.chain(gdoi::responder::RejectReason::LABELS) {
             let label = ReasonLabel { reason };
             drop(self.registration_rejected.get_or_create(&label));
@@ -152,25 +153,25 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         };
         for (state, count) in [("reachable", reachable), ("unreachable", unreachable)] {
             let label = StateLabel { state };
-            self.voters.get_or_create(&label).set(figure(count));
+            self.voters.get_or_create(&label).set(saturating_i64(count));
         }
     }
 
     /// Updates the per-peer message and byte counters. The series are never cleared, because a
     /// concurrent scrape would see a counter reset.
-    pub fn observe_peers(&self, peers: &[(String, Exchanged)]) {
-        for (peer, it) in peers {
-            for (figure, direction, count) in [
-                (&self.peer_messages, "sent", it.messages_sent),
-                (&self.peer_messages, "received", it.messages_received),
-                (&self.peer_octets, "sent", it.octets_sent),
-                (&self.peer_octets, "received", it.octets_received),
+    pub fn observe_peers(&self, peers: &[(String, TrafficStats)]) {
+        for (peer, stats) in peers {
+            for (family, direction, count) in [
+                (&self.peer_messages, "sent", stats.messages_sent),
+                (&self.peer_messages, "received", stats.messages_received),
+                (&self.peer_bytes, "sent", stats.bytes_sent),
+                (&self.peer_bytes, "received", stats.bytes_received),
             ] {
                 let label = PeerLabel {
                     peer: peer.clone(),
                     direction,
                 };
-                let counter = figure.get_or_create(&label);
+                let counter = family.get_or_create(&label);
                 counter.inc_by(count.saturating_sub(counter.get()));
             }
         }
@@ -202,20 +203,22 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
             let set = |family: &Family<GroupLabel, Gauge>, count: i64| {
                 family.get_or_create(&label).set(count)
             };
-            set(&self.members_capacity, LEAVES.into());
+            set(&self.members_capacity, MAX_LEAVES.into());
             set(&self.members, group.members.into());
             if let Some(gdoi) = &group.gdoi {
                 set(&self.gdoi_members, gdoi.members.into());
             }
-            set(&self.sender_ids_free, figure(free));
-            set(&self.sender_ids_capacity, figure(capacity));
-            for (family, left_ms) in [
+            set(&self.sender_ids_free, saturating_i64(free));
+            set(&self.sender_ids_capacity, saturating_i64(capacity));
+            for (family, remaining_ms) in [
                 (&self.next_rekey, group.next_rekey_ms),
                 (&self.traffic_key_expiry, group.keys_left_ms),
             ] {
-                if let Some(left) = left_ms.and_then(|left| u32::try_from(left / 1000).ok()) {
-                    let moment = unix_seconds + f64::from(left);
-                    family.get_or_create(&label).set(moment);
+                if let Some(remaining) =
+                    remaining_ms.and_then(|remaining| u32::try_from(remaining / 1000).ok())
+                {
+                    let timestamp = unix_seconds + f64::from(remaining);
+                    family.get_or_create(&label).set(timestamp);
                 }
             }
         }
@@ -227,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_figure_is_published_with_its_prefix() {
+    fn metrics_are_exported_with_prefix() {
         let (metrics, registry) = Metrics::new();
         metrics.primary.set(1);
         metrics
@@ -235,12 +238,12 @@ mod tests {
             .get_or_create(&ReasonLabel { reason: "identity" })
             .inc();
         metrics.observe_voters(Some((2, 1)));
-        let exchanged = Exchanged {
+        let stats = TrafficStats {
             messages_received: 3,
-            ..Exchanged::default()
+            ..TrafficStats::default()
         };
         for _ in 0..2 {
-            metrics.observe_peers(&[("ks-1".to_owned(), exchanged)]);
+            metrics.observe_peers(&[("ks-1".to_owned(), stats)]);
         }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
@@ -256,13 +259,13 @@ mod tests {
             text.contains("getvpn_registration_rejected_total{reason=\"identity\"} 1\n"),
             "{text}"
         );
-        for first in [
+        for series in [
             "getvpn_rekey_total{result=\"silent_members\"} 0\n",
             "getvpn_registration_seconds_count{result=\"refused\"} 0\n",
             "getvpn_registration_rejected_total{reason=\"authentication\"} 0\n",
             "getvpn_registration_rejected_total{reason=\"evicted\"} 0\n",
         ] {
-            assert!(text.contains(first), "{first} is missing in {text}");
+            assert!(text.contains(series), "{series} is missing in {text}");
         }
         assert!(text.contains("getvpn_build_info{version="), "{text}");
     }

@@ -9,7 +9,7 @@ use tokio::net::UdpSocket;
 
 /// Outgoing interface and TTL for multicast datagrams.
 #[derive(Clone, Copy, Debug)]
-pub struct Route<'a> {
+pub struct MulticastOptions<'a> {
     /// IP time to live or hop limit.
     pub hop_limit: u8,
     /// Name of the outgoing interface. `None` selects the interface that has the source address.
@@ -18,21 +18,25 @@ pub struct Route<'a> {
 
 /// Sets the multicast interface and TTL on `socket`, which is bound to `local`. Fails if the kernel
 /// rejects a socket option, or if no matching interface has an address of the same IP version.
-pub(crate) fn prepare(socket: &UdpSocket, local: IpAddr, route: Route<'_>) -> io::Result<()> {
+pub(crate) fn configure_socket(
+    socket: &UdpSocket,
+    local: IpAddr,
+    options: MulticastOptions<'_>,
+) -> io::Result<()> {
     let socket = SockRef::from(socket);
-    let hop_limit = u32::from(route.hop_limit);
-    match (local, route.interface) {
+    let hop_limit = u32::from(options.hop_limit);
+    match (local, options.interface) {
         (IpAddr::V4(local), None) => socket.set_multicast_if_v4(&local)?,
         (IpAddr::V4(_), Some(name)) => {
-            let address = find(name, |found| {
+            let address = find_interface(name, |found| {
                 let address = found.address.as_ref()?.as_sockaddr_in()?;
                 (found.interface_name == name).then(|| address.ip())
             })?;
             socket.set_multicast_if_v4(&address)?;
         }
         (IpAddr::V6(_), name) => {
-            let wanted = name.map_or_else(|| local.to_string(), str::to_owned);
-            let name = find(&wanted, |found| {
+            let name_or_address = name.map_or_else(|| local.to_string(), str::to_owned);
+            let name = find_interface(&name_or_address, |found| {
                 let address = found.address.as_ref()?.as_sockaddr_in6()?;
                 let chosen = name.map_or(IpAddr::V6(address.ip()) == local, |name| {
                     found.interface_name == name
@@ -50,11 +54,14 @@ pub(crate) fn prepare(socket: &UdpSocket, local: IpAddr, route: Route<'_>) -> io
 
 /// Returns the first value that `choose` yields for this host's interface addresses.
 /// `name_or_address` is used only in the error message.
-fn find<T>(wanted: &str, choose: impl FnMut(InterfaceAddress) -> Option<T>) -> io::Result<T> {
+fn find_interface<T>(
+    name_or_address: &str,
+    choose: impl FnMut(InterfaceAddress) -> Option<T>,
+) -> io::Result<T> {
     getifaddrs()?.find_map(choose).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrNotAvailable,
-            format!("no interface matching `{wanted}` has an address of this IP version"),
+            format!("no interface matching `{name_or_address}` has an address of this IP version"),
         )
     })
 }
@@ -66,13 +73,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn rekeys_leave_by_the_interface_that_the_group_names() {
+    async fn multicast_uses_configured_interface() {
         let any = UdpSocket::bind("0.0.0.0:0").await.expect("a socket");
-        let route = |interface| Route {
+        let options = |interface| MulticastOptions {
             hop_limit: 9,
             interface,
         };
-        prepare(&any, Ipv4Addr::UNSPECIFIED.into(), route(Some("lo"))).expect("lo exists");
+        configure_socket(&any, Ipv4Addr::UNSPECIFIED.into(), options(Some("lo")))
+            .expect("lo exists");
         let socket = SockRef::from(&any);
         assert_eq!(
             (
@@ -81,10 +89,10 @@ mod tests {
             ),
             (Some(Ipv4Addr::LOCALHOST), Some(9))
         );
-        let refused = prepare(&any, Ipv4Addr::LOCALHOST.into(), route(Some("nowhere0")));
-        let words = refused
+        let result = configure_socket(&any, Ipv4Addr::LOCALHOST.into(), options(Some("nowhere0")));
+        let message = result
             .expect_err("the interface does not exist")
             .to_string();
-        assert!(words.contains("`nowhere0`"), "{words}");
+        assert!(message.contains("`nowhere0`"), "{message}");
     }
 }

@@ -7,10 +7,10 @@ use clap::Parser;
 use runtime::{exit, standard_output};
 
 use crate::cli::{Arguments, Command};
-use crate::process::{self, ProcessError, Stop};
+use crate::process::{self, ProcessError, StopReason};
 
 /// Log target of the admin API's audit trail.
-const TRAIL: &str = "keyserver::admin::trail";
+const AUDIT_LOG_TARGET: &str = "keyserver::admin::trail";
 
 /// Runs the key server with the arguments of this process.
 ///
@@ -24,20 +24,25 @@ pub fn main() -> ExitCode {
         arguments.log.log.push_str(",openraft=error");
     }
     // Enable the audit trail unless the log filter configures it explicitly.
-    if !arguments.log.log.contains(TRAIL) {
-        arguments.log.log.push_str(&format!(",{TRAIL}=info"));
+    if !arguments.log.log.contains(AUDIT_LOG_TARGET) {
+        arguments
+            .log
+            .log
+            .push_str(&format!(",{AUDIT_LOG_TARGET}=info"));
     }
     if let Err(error) = runtime::logging::init("keyserver", &arguments.log) {
-        runtime::complain!("keyserver: {error}");
+        runtime::print_error!("keyserver: {error}");
         return ExitCode::from(exit::USAGE);
     }
     let Some(path) = &arguments.config else {
-        runtime::complain!("keyserver: no configuration; give --config FILE or set GETVPN_CONFIG");
+        runtime::print_error!(
+            "keyserver: no configuration; give --config FILE or set GETVPN_CONFIG"
+        );
         return ExitCode::from(exit::USAGE);
     };
     let result = match arguments.command.unwrap_or(Command::Run) {
         Command::Check => process::check(path).and_then(|summary| {
-            standard_output::answer(format_args!("{summary}\n")).map_err(|error| {
+            standard_output::print_output(format_args!("{summary}\n")).map_err(|error| {
                 ProcessError::Environment(format!("cannot write to standard output: {error}"))
             })
         }),
@@ -47,7 +52,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {
-            runtime::complain!("keyserver: {}", runtime::causes(&error));
+            runtime::print_error!("keyserver: {}", runtime::error_chain(&error));
             ExitCode::from(error.exit_code())
         }
     }
@@ -70,8 +75,8 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
             ProcessError::Environment(format!("cannot start worker threads: {error}"))
         })?;
     match executor.block_on(process::run(path))? {
-        Stop::Signal => Ok(()),
-        Stop::Diverged | Stop::MachineRestored => {
+        StopReason::Signal => Ok(()),
+        StopReason::Diverged | StopReason::MachineRestored => {
             drop(executor);
             let error = restart();
             Err(ProcessError::Stopped(format!("cannot restart: {error}")))

@@ -16,8 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use crate::raft_types::{
-    CommandOctets, CommittedLeaderId, Entry, KeyServerNode, LogId, Membership, NodeId,
-    SnapshotMeta, StoredMembership, Types, Vote,
+    CommandBytes, CommittedLeaderId, Entry, KeyServerNode, LogId, Membership, NodeId, SnapshotMeta,
+    StoredMembership, Types, Vote,
 };
 
 /// An error decoding a Raft record.
@@ -29,17 +29,17 @@ pub(crate) struct LayoutError(String);
 pub(crate) trait Layout: Sized {
     type Record: Serialize + DeserializeOwned;
 
-    fn record(&self) -> Self::Record;
-    fn restore(record: Self::Record) -> Result<Self, LayoutError>;
+    fn to_record(&self) -> Self::Record;
+    fn from_record(record: Self::Record) -> Result<Self, LayoutError>;
 }
 
-pub(crate) fn write(value: &impl Layout) -> Zeroizing<Vec<u8>> {
-    Zeroizing::new(postcard::to_stdvec(&value.record()).expect("records serialise to memory"))
+pub(crate) fn encode(value: &impl Layout) -> Zeroizing<Vec<u8>> {
+    Zeroizing::new(postcard::to_stdvec(&value.to_record()).expect("records serialise to memory"))
 }
 
-pub(crate) fn parse<T: Layout>(octets: &[u8]) -> Result<T, LayoutError> {
-    match postcard::take_from_bytes(octets) {
-        Ok((record, [])) => T::restore(record),
+pub(crate) fn decode<T: Layout>(bytes: &[u8]) -> Result<T, LayoutError> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((record, [])) => T::from_record(record),
         Ok((_, rest)) => Err(LayoutError(format!("{} trailing bytes", rest.len()))),
         Err(error) => Err(LayoutError(error.to_string())),
     }
@@ -47,16 +47,21 @@ pub(crate) fn parse<T: Layout>(octets: &[u8]) -> Result<T, LayoutError> {
 
 /// Serializes an openraft type as its record. Used with [`deserialize`] in
 /// `#[serde(with = "raft_layout")]`.
-pub(crate) fn serialize<S: Serializer>(value: &impl Layout, to: S) -> Result<S::Ok, S::Error> {
-    value.record().serialize(to)
+pub(crate) fn serialize<S: Serializer>(
+    value: &impl Layout,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    value.to_record().serialize(serializer)
 }
 
-pub(crate) fn deserialize<'de, T: Layout, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-    T::restore(T::Record::deserialize(from)?).map_err(D::Error::custom)
+pub(crate) fn deserialize<'de, T: Layout, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    T::from_record(T::Record::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 /// A serialized log ID: term, leader ID and index.
-type Position = (u64, NodeId, u64);
+type LogIdRecord = (u64, NodeId, u64);
 /// A serialized vote: term, candidate ID and whether a quorum granted the vote.
 type VoteRecord = (u64, NodeId, bool);
 /// A serialized membership: the voter sets and all nodes.
@@ -65,46 +70,46 @@ type MembershipRecord = (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, KeyServerNode>)
 #[derive(Serialize, Deserialize)]
 pub(crate) enum PayloadRecord {
     Blank,
-    Command(CommandOctets),
+    Command(CommandBytes),
     Membership(MembershipRecord),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum AppendedRecord {
+pub(crate) enum AppendResponseRecord {
     Success,
-    PartialSuccess(Option<Position>),
+    PartialSuccess(Option<LogIdRecord>),
     Conflict,
     HigherVote(VoteRecord),
 }
 
 /// A serialized leadership transfer error. Each variant holds the expected and the actual value.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum NotTransferredRecord {
+pub(crate) enum TransferErrorRecord {
     VoteChanged(VoteRecord, VoteRecord),
-    LogNotFlushed(Option<Position>, Option<Position>),
+    LogNotFlushed(Option<LogIdRecord>, Option<LogIdRecord>),
 }
 
 impl<T: Layout> Layout for Option<T> {
     type Record = Option<T::Record>;
 
-    fn record(&self) -> Self::Record {
-        self.as_ref().map(T::record)
+    fn to_record(&self) -> Self::Record {
+        self.as_ref().map(T::to_record)
     }
 
-    fn restore(record: Self::Record) -> Result<Self, LayoutError> {
-        record.map(T::restore).transpose()
+    fn from_record(record: Self::Record) -> Result<Self, LayoutError> {
+        record.map(T::from_record).transpose()
     }
 }
 
 impl Layout for LogId {
-    type Record = Position;
+    type Record = LogIdRecord;
 
-    fn record(&self) -> Position {
+    fn to_record(&self) -> LogIdRecord {
         let leader = self.committed_leader_id();
         (leader.term, leader.node_id, self.index())
     }
 
-    fn restore((term, node_id, index): Position) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, index): LogIdRecord) -> Result<Self, LayoutError> {
         Ok(Self::new(CommittedLeaderId { term, node_id }, index))
     }
 }
@@ -112,11 +117,11 @@ impl Layout for LogId {
 impl Layout for Vote {
     type Record = VoteRecord;
 
-    fn record(&self) -> VoteRecord {
+    fn to_record(&self) -> VoteRecord {
         (self.leader_id.term, self.leader_id.node_id, self.committed)
     }
 
-    fn restore((term, node_id, committed): VoteRecord) -> Result<Self, LayoutError> {
+    fn from_record((term, node_id, committed): VoteRecord) -> Result<Self, LayoutError> {
         Ok(Self {
             leader_id: CommittedLeaderId { term, node_id },
             committed,
@@ -127,12 +132,12 @@ impl Layout for Vote {
 impl Layout for Membership {
     type Record = MembershipRecord;
 
-    fn record(&self) -> MembershipRecord {
+    fn to_record(&self) -> MembershipRecord {
         let nodes = self.nodes().map(|(id, node)| (*id, node.clone()));
         (self.get_joint_config().clone(), nodes.collect())
     }
 
-    fn restore((voters, nodes): MembershipRecord) -> Result<Self, LayoutError> {
+    fn from_record((voters, nodes): MembershipRecord) -> Result<Self, LayoutError> {
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
@@ -141,41 +146,46 @@ impl Layout for Membership {
 }
 
 impl Layout for Entry {
-    type Record = (Position, PayloadRecord);
+    type Record = (LogIdRecord, PayloadRecord);
 
-    fn record(&self) -> Self::Record {
+    fn to_record(&self) -> Self::Record {
         let payload = match &self.payload {
             EntryPayload::Blank => PayloadRecord::Blank,
             EntryPayload::Normal(command) => PayloadRecord::Command(command.clone()),
-            EntryPayload::Membership(membership) => PayloadRecord::Membership(membership.record()),
+            EntryPayload::Membership(membership) => {
+                PayloadRecord::Membership(membership.to_record())
+            }
         };
-        (self.log_id.record(), payload)
+        (self.log_id.to_record(), payload)
     }
 
-    fn restore((position, payload): Self::Record) -> Result<Self, LayoutError> {
-        let log_id = LogId::restore(position)?;
+    fn from_record((position, payload): Self::Record) -> Result<Self, LayoutError> {
+        let log_id = LogId::from_record(position)?;
         let payload = match payload {
             PayloadRecord::Blank => EntryPayload::Blank,
             PayloadRecord::Command(command) => EntryPayload::Normal(command),
-            PayloadRecord::Membership(it) => EntryPayload::Membership(Layout::restore(it)?),
+            PayloadRecord::Membership(it) => EntryPayload::Membership(Layout::from_record(it)?),
         };
         Ok(Self { log_id, payload })
     }
 }
 
 impl Layout for SnapshotMeta {
-    type Record = (Option<Position>, Option<Position>, MembershipRecord);
+    type Record = (Option<LogIdRecord>, Option<LogIdRecord>, MembershipRecord);
 
-    fn record(&self) -> Self::Record {
+    fn to_record(&self) -> Self::Record {
         let stored = &self.last_membership;
-        let (since, membership) = (stored.log_id().record(), stored.membership().record());
-        (self.last_log_id.record(), since, membership)
+        let (since, membership) = (stored.log_id().to_record(), stored.membership().to_record());
+        (self.last_log_id.to_record(), since, membership)
     }
 
-    fn restore((last, since, membership): Self::Record) -> Result<Self, LayoutError> {
-        let (since, membership) = (Layout::restore(since)?, Layout::restore(membership)?);
+    fn from_record((last, since, membership): Self::Record) -> Result<Self, LayoutError> {
+        let (since, membership) = (
+            Layout::from_record(since)?,
+            Layout::from_record(membership)?,
+        );
         Ok(Self {
-            last_log_id: Layout::restore(last)?,
+            last_log_id: Layout::from_record(last)?,
             last_membership: StoredMembership::new(since, membership),
         })
     }
@@ -184,123 +194,133 @@ impl Layout for SnapshotMeta {
 impl Layout for AppendEntriesRequest<Types> {
     type Record = (
         VoteRecord,
-        Option<Position>,
-        Vec<(Position, PayloadRecord)>,
-        Option<Position>,
+        Option<LogIdRecord>,
+        Vec<(LogIdRecord, PayloadRecord)>,
+        Option<LogIdRecord>,
     );
 
-    fn record(&self) -> Self::Record {
-        let entries = self.entries.iter().map(Entry::record).collect();
-        let (previous, committed) = (self.prev_log_id.record(), self.leader_commit.record());
-        (self.vote.record(), previous, entries, committed)
+    fn to_record(&self) -> Self::Record {
+        let entries = self.entries.iter().map(Entry::to_record).collect();
+        let (previous, committed) = (self.prev_log_id.to_record(), self.leader_commit.to_record());
+        (self.vote.to_record(), previous, entries, committed)
     }
 
-    fn restore((vote, previous, entries, committed): Self::Record) -> Result<Self, LayoutError> {
-        let entries = entries.into_iter().map(Entry::restore);
+    fn from_record(
+        (vote, previous, entries, committed): Self::Record,
+    ) -> Result<Self, LayoutError> {
+        let entries = entries.into_iter().map(Entry::from_record);
         Ok(Self {
-            vote: Layout::restore(vote)?,
-            prev_log_id: Layout::restore(previous)?,
+            vote: Layout::from_record(vote)?,
+            prev_log_id: Layout::from_record(previous)?,
             entries: entries.collect::<Result<_, _>>()?,
-            leader_commit: Layout::restore(committed)?,
+            leader_commit: Layout::from_record(committed)?,
         })
     }
 }
 
 impl Layout for AppendEntriesResponse<Types> {
-    type Record = AppendedRecord;
+    type Record = AppendResponseRecord;
 
-    fn record(&self) -> AppendedRecord {
+    fn to_record(&self) -> AppendResponseRecord {
         match self {
-            Self::Success => AppendedRecord::Success,
-            Self::PartialSuccess(held) => AppendedRecord::PartialSuccess(held.record()),
-            Self::Conflict => AppendedRecord::Conflict,
-            Self::HigherVote(vote) => AppendedRecord::HigherVote(vote.record()),
+            Self::Success => AppendResponseRecord::Success,
+            Self::PartialSuccess(matched) => {
+                AppendResponseRecord::PartialSuccess(matched.to_record())
+            }
+            Self::Conflict => AppendResponseRecord::Conflict,
+            Self::HigherVote(vote) => AppendResponseRecord::HigherVote(vote.to_record()),
         }
     }
 
-    fn restore(record: AppendedRecord) -> Result<Self, LayoutError> {
+    fn from_record(record: AppendResponseRecord) -> Result<Self, LayoutError> {
         Ok(match record {
-            AppendedRecord::Success => Self::Success,
-            AppendedRecord::PartialSuccess(held) => Self::PartialSuccess(Layout::restore(held)?),
-            AppendedRecord::Conflict => Self::Conflict,
-            AppendedRecord::HigherVote(vote) => Self::HigherVote(Layout::restore(vote)?),
+            AppendResponseRecord::Success => Self::Success,
+            AppendResponseRecord::PartialSuccess(matched) => {
+                Self::PartialSuccess(Layout::from_record(matched)?)
+            }
+            AppendResponseRecord::Conflict => Self::Conflict,
+            AppendResponseRecord::HigherVote(vote) => Self::HigherVote(Layout::from_record(vote)?),
         })
     }
 }
 
 impl Layout for VoteRequest<Types> {
-    type Record = (VoteRecord, Option<Position>, bool);
+    type Record = (VoteRecord, Option<LogIdRecord>, bool);
 
-    fn record(&self) -> Self::Record {
-        let last = self.last_log_id.record();
-        (self.vote.record(), last, self.leadership_transfer)
+    fn to_record(&self) -> Self::Record {
+        let last = self.last_log_id.to_record();
+        (self.vote.to_record(), last, self.leadership_transfer)
     }
 
-    fn restore((vote, last, leadership_transfer): Self::Record) -> Result<Self, LayoutError> {
+    fn from_record((vote, last, leadership_transfer): Self::Record) -> Result<Self, LayoutError> {
         Ok(Self {
-            vote: Layout::restore(vote)?,
-            last_log_id: Layout::restore(last)?,
+            vote: Layout::from_record(vote)?,
+            last_log_id: Layout::from_record(last)?,
             leadership_transfer,
         })
     }
 }
 
 impl Layout for VoteResponse<Types> {
-    type Record = (VoteRecord, bool, Option<Position>);
+    type Record = (VoteRecord, bool, Option<LogIdRecord>);
 
-    fn record(&self) -> Self::Record {
-        let last = self.last_log_id.record();
-        (self.vote.record(), self.vote_granted, last)
+    fn to_record(&self) -> Self::Record {
+        let last = self.last_log_id.to_record();
+        (self.vote.to_record(), self.vote_granted, last)
     }
 
-    fn restore((vote, granted, last): Self::Record) -> Result<Self, LayoutError> {
-        let vote = Vote::restore(vote)?;
-        Ok(Self::new(vote, Layout::restore(last)?, granted))
+    fn from_record((vote, granted, last): Self::Record) -> Result<Self, LayoutError> {
+        let vote = Vote::from_record(vote)?;
+        Ok(Self::new(vote, Layout::from_record(last)?, granted))
     }
 }
 
 impl Layout for TransferLeaderRequest<Types> {
-    type Record = (VoteRecord, NodeId, Option<Position>);
+    type Record = (VoteRecord, NodeId, Option<LogIdRecord>);
 
-    fn record(&self) -> Self::Record {
-        let last = self.last_log_id().map(LogId::record);
-        (self.from_leader().record(), *self.to_node_id(), last)
+    fn to_record(&self) -> Self::Record {
+        let last = self.last_log_id().map(LogId::to_record);
+        (self.from_leader().to_record(), *self.to_node_id(), last)
     }
 
-    fn restore((from, to, last): Self::Record) -> Result<Self, LayoutError> {
-        Ok(Self::new(Vote::restore(from)?, to, Layout::restore(last)?))
+    fn from_record((from, to, last): Self::Record) -> Result<Self, LayoutError> {
+        Ok(Self::new(
+            Vote::from_record(from)?,
+            to,
+            Layout::from_record(last)?,
+        ))
     }
 }
 
 impl Layout for TransferLeaderResponse<Types> {
-    type Record = Result<(), NotTransferredRecord>;
+    type Record = Result<(), TransferErrorRecord>;
 
-    fn record(&self) -> Self::Record {
+    fn to_record(&self) -> Self::Record {
         self.clone().map_err(|error| match error {
             TransferLeaderError::VoteChanged { expected, actual } => {
-                NotTransferredRecord::VoteChanged(expected.record(), actual.record())
+                TransferErrorRecord::VoteChanged(expected.to_record(), actual.to_record())
             }
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                NotTransferredRecord::LogNotFlushed(expected.record(), actual.record())
+                TransferErrorRecord::LogNotFlushed(expected.to_record(), actual.to_record())
             }
         })
     }
 
-    fn restore(record: Self::Record) -> Result<Self, LayoutError> {
+    fn from_record(record: Self::Record) -> Result<Self, LayoutError> {
         let Err(record) = record else {
             return Ok(Ok(()));
         };
         Ok(Err(match record {
-            NotTransferredRecord::VoteChanged(expected, actual) => {
+            TransferErrorRecord::VoteChanged(expected, actual) => {
                 TransferLeaderError::VoteChanged {
-                    expected: Layout::restore(expected)?,
-                    actual: Layout::restore(actual)?,
+                    expected: Layout::from_record(expected)?,
+                    actual: Layout::from_record(actual)?,
                 }
             }
-            NotTransferredRecord::LogNotFlushed(expected, actual) => {
+            TransferErrorRecord::LogNotFlushed(expected, actual) => {
                 TransferLeaderError::LogNotFlushed {
-                    expected: Layout::restore(expected)?,
-                    actual: Layout::restore(actual)?,
+                    expected: Layout::from_record(expected)?,
+                    actual: Layout::from_record(actual)?,
                 }
             }
         }))
@@ -310,25 +330,25 @@ impl Layout for TransferLeaderResponse<Types> {
 impl Layout for SnapshotResponse<Types> {
     type Record = VoteRecord;
 
-    fn record(&self) -> VoteRecord {
-        self.vote.record()
+    fn to_record(&self) -> VoteRecord {
+        self.vote.to_record()
     }
 
-    fn restore(vote: VoteRecord) -> Result<Self, LayoutError> {
-        Vote::restore(vote).map(Self::new)
+    fn from_record(vote: VoteRecord) -> Result<Self, LayoutError> {
+        Vote::from_record(vote).map(Self::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::Retired;
+    use crate::raft_types::RetiredNode;
 
     #[test]
-    fn what_was_removed_is_still_known_after_a_restart() {
+    fn retired_nodes_round_trip() {
         let node = KeyServerNode {
             name: "ks-0".to_owned(),
-            retired: vec![Retired {
+            retired: vec![RetiredNode {
                 node_id: 7,
                 name: "ks-2".to_owned(),
             }],
@@ -340,15 +360,15 @@ mod tests {
             last_membership: StoredMembership::new(None, membership),
             ..SnapshotMeta::default()
         };
-        assert_eq!(parse(&write(&meta)), Ok(meta));
+        assert_eq!(decode(&encode(&meta)), Ok(meta));
     }
 
     #[test]
-    fn trailing_octets_in_a_record_are_refused() {
+    fn rejects_trailing_bytes() {
         let vote = Vote::new(3, 4);
-        let mut record = write(&vote).to_vec();
-        assert_eq!(parse(&record), Ok(vote));
+        let mut record = encode(&vote).to_vec();
+        assert_eq!(decode(&record), Ok(vote));
         record.push(0);
-        assert!(parse::<Vote>(&record).is_err());
+        assert!(decode::<Vote>(&record).is_err());
     }
 }

@@ -23,8 +23,8 @@ pub type NodeId = u64;
 openraft::declare_raft_types!(
     /// openraft's type parameters for the key servers.
     pub Types:
-        D = CommandOctets,
-        R = OutcomeOctets,
+        D = CommandBytes,
+        R = OutcomeBytes,
         NodeId = NodeId,
         Node = KeyServerNode,
 );
@@ -42,22 +42,22 @@ pub type Membership = openraft::Membership<NodeId, KeyServerNode>;
 /// The last log ID and membership included in a snapshot.
 pub type SnapshotMeta = SnapshotMetaOf<Types>;
 /// A snapshot with its contents.
-pub type Snapshot = SnapshotOf<Types, SnapshotOctets>;
+pub type Snapshot = SnapshotOf<Types, SnapshotBytes>;
 /// openraft's report of a node's current state.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
 /// Returns whether node `id` acknowledged a heartbeat within the last `window`. Always false if
 /// this node is not the leader.
-pub(crate) fn answered_within(metrics: &Metrics, id: NodeId, time: Duration) -> bool {
-    let answered = metrics
+pub(crate) fn responded_within(metrics: &Metrics, id: NodeId, window: Duration) -> bool {
+    let last_ack = metrics
         .heartbeat
         .as_ref()
         .and_then(|all| all.get(&id)?.as_ref());
-    answered.is_some_and(|at| at.elapsed() < time)
+    last_ack.is_some_and(|at| at.elapsed() < window)
 }
 
 /// Returns the number of entries in the leader's log that node `id` has not acknowledged.
-pub(crate) fn entries_behind(metrics: &Metrics, id: NodeId) -> u64 {
+pub(crate) fn replication_lag(metrics: &Metrics, id: NodeId) -> u64 {
     let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
     let last = metrics.last_log_index.unwrap_or(0);
     last.saturating_sub(matched.map_or(0, |it| it.index()))
@@ -82,12 +82,12 @@ pub struct KeyServerNode {
     /// Nodes that an administrator removed from the cluster, as recorded while this node was the
     /// leader.
     #[serde(default)]
-    pub retired: Vec<Retired>,
+    pub retired: Vec<RetiredNode>,
 }
 
 impl KeyServerNode {
     /// Returns whether the two nodes are equal apart from the `retired` list.
-    pub fn describes_the_same(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_retired(&self, other: &Self) -> bool {
         let mut same = self.clone();
         same.retired.clone_from(&other.retired);
         same == *other
@@ -96,18 +96,18 @@ impl KeyServerNode {
 
 /// A node that an administrator removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Retired {
+pub struct RetiredNode {
     pub node_id: NodeId,
     /// Name of the removed key server.
     pub name: String,
 }
 
 /// Returns all nodes that `membership` records as removed.
-pub fn retired(membership: &Membership) -> impl Iterator<Item = &Retired> {
+pub fn retired_nodes(membership: &Membership) -> impl Iterator<Item = &RetiredNode> {
     membership.nodes().flat_map(|(_, node)| &node.retired)
 }
 
-macro_rules! octets {
+macro_rules! bytes {
     ($(#[$meta:meta])* $name:ident) => {
         $(#[$meta])*
         #[derive(Clone, PartialEq, Eq)]
@@ -115,8 +115,8 @@ macro_rules! octets {
 
         impl $name {
             /// Wraps `bytes`, which are zeroized when the last clone is dropped.
-            pub fn new(octets: Vec<u8>) -> Self {
-                Self(Arc::new(Zeroizing::new(octets)))
+            pub fn new(bytes: Vec<u8>) -> Self {
+                Self(Arc::new(Zeroizing::new(bytes)))
             }
 
             /// Returns the wrapped bytes.
@@ -145,40 +145,40 @@ macro_rules! octets {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_byte_buf(OctetsVisitor).map(Self::new)
+                deserializer.deserialize_byte_buf(BytesVisitor).map(Self::new)
             }
         }
     };
 }
 
-octets! {
+bytes! {
     /// An encoded `keyserver-core` command.
-    CommandOctets
+    CommandBytes
 }
-octets! {
+bytes! {
     /// The encoded result of applying a command.
-    OutcomeOctets
+    OutcomeBytes
 }
-octets! {
+bytes! {
     /// The replicated state of `keyserver-core`, encoded.
-    SnapshotOctets
+    SnapshotBytes
 }
 
-struct OctetsVisitor;
+struct BytesVisitor;
 
-impl serde::de::Visitor<'_> for OctetsVisitor {
+impl serde::de::Visitor<'_> for BytesVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("octets")
+        formatter.write_str("bytes")
     }
 
-    fn visit_bytes<E: serde::de::Error>(self, octets: &[u8]) -> Result<Vec<u8>, E> {
-        Ok(octets.to_vec())
+    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+        Ok(bytes.to_vec())
     }
 
-    fn visit_byte_buf<E: serde::de::Error>(self, octets: Vec<u8>) -> Result<Vec<u8>, E> {
-        Ok(octets)
+    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<Vec<u8>, E> {
+        Ok(bytes)
     }
 }
 
@@ -206,21 +206,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_textual_form_of_a_command_shows_no_content() {
-        let command = CommandOctets::new(b"secret key".to_vec());
+    fn command_formatting_hides_contents() {
+        let command = CommandBytes::new(b"secret key".to_vec());
         assert_eq!(
             format!("{command} {command:?}"),
-            "CommandOctets(10 bytes) CommandOctets(10 bytes)"
+            "CommandBytes(10 bytes) CommandBytes(10 bytes)"
         );
     }
 
     #[test]
-    fn octets_survive_the_wire() {
-        let command = CommandOctets::new(vec![7; 300]);
+    fn command_round_trips() {
+        let command = CommandBytes::new(vec![7; 300]);
         let wire = postcard::to_stdvec(&command).expect("encodes");
         assert_eq!(wire.len(), 302);
         assert_eq!(
-            postcard::from_bytes::<CommandOctets>(&wire).expect("decodes"),
+            postcard::from_bytes::<CommandBytes>(&wire).expect("decodes"),
             command
         );
     }

@@ -23,17 +23,17 @@ use zeroize::Zeroizing;
 
 /// Modulus size of a generated RSA key, in bits.
 pub const RSA_BITS: usize = 3072;
-const SMALLEST_RSA_BITS: usize = 2048;
-const LARGEST_RSA_BITS: usize = 4096;
-const SHORTEST_PASSPHRASE: usize = 12;
+const MIN_RSA_BITS: usize = 2048;
+const MAX_RSA_BITS: usize = 4096;
+const MIN_PASSPHRASE_CHARS: usize = 12;
 /// Iteration count that OWASP recommends for PBKDF2 with HMAC-SHA-256.
-const ITERATIONS: u32 = 600_000;
+const PBKDF2_ITERATIONS: u32 = 600_000;
 
 const RSA_ENCRYPTION: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 /// DER prefix of an Ed25519 SubjectPublicKeyInfo, which the 32-byte public key follows
 /// (RFC 8410 §4).
-const ED25519_SPKI: [u8; 12] = [
+const ED25519_SPKI_PREFIX: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 
@@ -50,7 +50,7 @@ pub struct SigningKeyMaterial {
 #[derive(Debug, thiserror::Error)]
 pub enum SigningKeyError {
     /// The passphrase is too short to protect a key.
-    #[error("passphrase: {0} characters is too short; at least {SHORTEST_PASSPHRASE} are needed")]
+    #[error("passphrase: {0} characters is too short; at least {MIN_PASSPHRASE_CHARS} are needed")]
     Passphrase(usize),
     /// The input is not an encrypted PKCS#8 PEM file.
     #[error(
@@ -64,7 +64,7 @@ pub enum SigningKeyError {
     Decrypt,
     /// The key is too small or too large.
     #[error(
-        "encryptedPem: unsupported RSA key size of {0} bits; use {SMALLEST_RSA_BITS} to {LARGEST_RSA_BITS} bits ({RSA_BITS} recommended)"
+        "encryptedPem: unsupported RSA key size of {0} bits; use {MIN_RSA_BITS} to {MAX_RSA_BITS} bits ({RSA_BITS} recommended)"
     )]
     Size(usize),
     /// The key is neither RSA nor Ed25519.
@@ -84,13 +84,13 @@ pub enum SigningKeyError {
 pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, SigningKeyError> {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => {
-            let key = PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(failed)?;
-            let private_key = key.to_pkcs8_der().map_err(failed)?;
+            let key = PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(generation_error)?;
+            let private_key = key.to_pkcs8_der().map_err(generation_error)?;
             rsa_material(&key, private_key.as_bytes())
         }
         SignatureAlgorithm::Ed25519 => {
             let document =
-                Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new()).map_err(failed)?;
+                Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new()).map_err(generation_error)?;
             ed25519_material(document.as_ref())
         }
     }
@@ -99,20 +99,20 @@ pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, Sig
 /// Encrypts `private_key` (PKCS#8 DER) under `passphrase`, as PEM.
 pub fn export(private_key: &[u8], passphrase: &str) -> Result<String, SigningKeyError> {
     let length = passphrase.chars().count();
-    if length < SHORTEST_PASSPHRASE {
+    if length < MIN_PASSPHRASE_CHARS {
         return Err(SigningKeyError::Passphrase(length));
     }
     let parameters = pbes2::Parameters::generate_pbkdf2_sha256_aes256cbc(
-        ITERATIONS,
+        PBKDF2_ITERATIONS,
         &runtime::entropy::bytes::<16>(),
         runtime::entropy::bytes(),
     )
-    .map_err(invalid)?;
-    let info = PrivateKeyInfoRef::try_from(private_key).map_err(invalid)?;
+    .map_err(invalid_key_error)?;
+    let info = PrivateKeyInfoRef::try_from(private_key).map_err(invalid_key_error)?;
     let pem = info
         .encrypt_with_params(parameters, passphrase)
         .and_then(|document| Ok(document.to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF)?))
-        .map_err(invalid)?;
+        .map_err(invalid_key_error)?;
     Ok(pem.to_string())
 }
 
@@ -136,9 +136,9 @@ pub fn import(
         PrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| SigningKeyError::Decrypt)?;
     let algorithm = info.algorithm.oid;
     if algorithm == RSA_ENCRYPTION {
-        let key = PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(invalid)?;
+        let key = PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(invalid_key_error)?;
         let bits = key.n().bit_width_vartime() as usize;
-        if !(SMALLEST_RSA_BITS..=LARGEST_RSA_BITS).contains(&bits) {
+        if !(MIN_RSA_BITS..=MAX_RSA_BITS).contains(&bits) {
             return Err(SigningKeyError::Size(bits));
         }
         rsa_material(&key, document.as_bytes())
@@ -149,16 +149,19 @@ pub fn import(
     }
 }
 
-fn failed(error: impl ToString) -> SigningKeyError {
+fn generation_error(error: impl ToString) -> SigningKeyError {
     SigningKeyError::Generate(error.to_string())
 }
 
-fn invalid(error: impl ToString) -> SigningKeyError {
+fn invalid_key_error(error: impl ToString) -> SigningKeyError {
     SigningKeyError::Invalid(error.to_string())
 }
 
 fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let public_key = key.to_public_key().to_public_key_der().map_err(invalid)?;
+    let public_key = key
+        .to_public_key()
+        .to_public_key_der()
+        .map_err(invalid_key_error)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::RsaPss3072,
         private_key: Zeroizing::new(der.to_vec()),
@@ -167,10 +170,10 @@ fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, Sign
 }
 
 fn ed25519_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(invalid)?;
-    let mut public_key = ED25519_SPKI.to_vec();
+    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(invalid_key_error)?;
+    let mut public_key = ED25519_SPKI_PREFIX.to_vec();
     public_key.extend_from_slice(pair.public_key().as_ref());
-    SubjectPublicKeyInfoRef::from_der(&public_key).map_err(invalid)?;
+    SubjectPublicKeyInfoRef::from_der(&public_key).map_err(invalid_key_error)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::Ed25519,
         private_key: Zeroizing::new(der.to_vec()),
@@ -206,7 +209,7 @@ mod tests {
 
     const PASSPHRASE: &str = "correct horse battery";
 
-    fn refused(result: Result<SigningKeyMaterial, SigningKeyError>) -> SigningKeyError {
+    fn unwrap_error(result: Result<SigningKeyMaterial, SigningKeyError>) -> SigningKeyError {
         match result {
             Ok(_) => panic!("the key was accepted"),
             Err(error) => error,
@@ -225,7 +228,7 @@ mod tests {
             assert_eq!(imported.public_key, key.public_key);
             assert_eq!(imported.private_key, key.private_key);
             assert!(matches!(
-                refused(import(&pem, "another passphrase")),
+                unwrap_error(import(&pem, "another passphrase")),
                 SigningKeyError::Decrypt
             ));
         }
@@ -252,7 +255,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs openssl"]
-    fn openssl_opens_an_exported_key_and_we_open_what_openssl_wrote() {
+    fn export_and_import_interoperate_with_openssl() {
         let key = generate(SignatureAlgorithm::RsaPss3072).expect("generated");
         let pem = export(&key.private_key, PASSPHRASE).expect("exported");
         let plain = openssl(&["pkey", "-passin", "env:PASSPHRASE"], &pem);
@@ -277,26 +280,26 @@ mod tests {
     }
 
     #[test]
-    fn a_short_passphrase_and_other_texts_are_refused() {
+    fn rejects_short_passphrase_and_non_pem_input() {
         let key = generate(SignatureAlgorithm::Ed25519).expect("generated");
         assert!(matches!(
             export(&key.private_key, "short"),
             Err(SigningKeyError::Passphrase(5))
         ));
         assert!(matches!(
-            refused(import("no pem", PASSPHRASE)),
+            unwrap_error(import("no pem", PASSPHRASE)),
             SigningKeyError::Format(_)
         ));
     }
 
     // GET VPN row 205
     #[test]
-    fn an_rsa_key_under_2048_bits_is_refused() {
+    fn rejects_rsa_key_under_2048_bits() {
         let small = PrivateKey::new(&mut KernelRandom, 1024).expect("generated");
         let der = small.to_pkcs8_der().expect("encoded");
         let pem = export(der.as_bytes(), PASSPHRASE).expect("exported");
         assert!(matches!(
-            refused(import(&pem, PASSPHRASE)),
+            unwrap_error(import(&pem, PASSPHRASE)),
             SigningKeyError::Size(1024)
         ));
     }

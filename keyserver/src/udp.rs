@@ -7,22 +7,22 @@ use std::sync::Arc;
 
 use gikev2::Transmit;
 use nix::ifaddrs::getifaddrs;
-use runtime::log_limiter::Seldom;
-use runtime::tell;
+use runtime::log_event;
+use runtime::log_limiter::LogRateLimiter;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::messages;
-use crate::multicast::{self, Route};
+use crate::multicast::{self, MulticastOptions};
 
 /// The standard IKEv2 port, which is also served if it can be bound.
 const IKE_PORT: u16 = 500;
 /// Maximum size of a received datagram, in bytes.
-const LONGEST: usize = 65_535;
-const QUEUE: usize = 1024;
-const KERNEL_BUFFER: usize = 1 << 20;
+const MAX_DATAGRAM_LEN: usize = 65_535;
+const RECEIVE_QUEUE_CAPACITY: usize = 1024;
+const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 
 /// A received datagram with its local and remote addresses.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Datagram {
     /// Local address and port on which the datagram arrived.
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    pub octets: Vec<u8>,
+    pub bytes: Vec<u8>,
 }
 
 /// An error setting up the UDP sockets.
@@ -54,7 +54,7 @@ pub struct Sockets {
     sockets: Vec<(SocketAddr, Arc<UdpSocket>)>,
     /// The wildcard addresses (`0.0.0.0`, `::`) in the configuration.
     wildcards: Vec<IpAddr>,
-    send_failures: Seldom,
+    send_failure_log_limiter: LogRateLimiter,
     received: mpsc::Receiver<Datagram>,
     _readers: JoinSet<()>,
 }
@@ -69,7 +69,7 @@ impl Sockets {
         nat_traversal_port: u16,
     ) -> Result<Self, UdpError> {
         let mut sockets = Vec::new();
-        for address in expand(addresses)? {
+        for address in expand_wildcards(addresses)? {
             for port in [port, nat_traversal_port] {
                 let address = SocketAddr::new(address, port);
                 let socket = bind(address).map_err(|error| UdpError::Bind {
@@ -88,10 +88,10 @@ impl Sockets {
                 }
             }
         }
-        let (sender, received) = mpsc::channel(QUEUE);
+        let (sender, received) = mpsc::channel(RECEIVE_QUEUE_CAPACITY);
         let mut readers = JoinSet::new();
         for (local, socket) in &sockets {
-            readers.spawn(read(*local, socket.clone(), sender.clone()));
+            readers.spawn(receive_loop(*local, socket.clone(), sender.clone()));
         }
         Ok(Self {
             sockets,
@@ -100,7 +100,7 @@ impl Sockets {
                 .copied()
                 .filter(IpAddr::is_unspecified)
                 .collect(),
-            send_failures: Seldom::default(),
+            send_failure_log_limiter: LogRateLimiter::default(),
             received,
             _readers: readers,
         })
@@ -134,28 +134,32 @@ impl Sockets {
     ///
     /// This never blocks. If the socket buffer is full, the datagram is dropped and the protocol
     /// retransmits it. Every failure is counted, and at most one per second is logged.
-    pub fn send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) {
+    pub fn send(&self, transmit: &Transmit, multicast: Option<MulticastOptions<'_>>) {
         let Err(error) = self.try_send(transmit, multicast) else {
             return;
         };
         let (local, remote) = (transmit.local, transmit.remote);
-        match self.send_failures.admit(runtime::clock::now()) {
-            Some(left_out) => tell!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
+        match self.send_failure_log_limiter.admit(runtime::clock::now()) {
+            Some(left_out) => log_event!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
         }
     }
 
-    fn try_send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) -> io::Result<()> {
+    fn try_send(
+        &self,
+        transmit: &Transmit,
+        multicast: Option<MulticastOptions<'_>>,
+    ) -> io::Result<()> {
         let mut local = transmit.local;
         if local.ip().is_unspecified() {
-            local.set_ip(self.source_towards(transmit.remote)?);
+            local.set_ip(self.select_source_address(transmit.remote)?);
         }
         let Some((_, socket)) = self.sockets.iter().find(|(own, _)| *own == local) else {
             let error = format!("this key server does not listen on {local}");
             return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, error));
         };
         if let Some(route) = multicast {
-            multicast::prepare(socket, local.ip(), route)?;
+            multicast::configure_socket(socket, local.ip(), route)?;
         }
         // Send on the underlying socket, because tokio may not have observed write readiness yet.
         let socket = SockRef::from(socket.as_ref());
@@ -165,7 +169,7 @@ impl Sockets {
 
     /// Returns the source address that the routing table selects for `remote`. For a multicast
     /// destination without a route, falls back to the first non-loopback address.
-    fn source_towards(&self, remote: SocketAddr) -> io::Result<IpAddr> {
+    fn select_source_address(&self, remote: SocketAddr) -> io::Result<IpAddr> {
         let probe = Socket::new(Domain::for_address(remote), Type::DGRAM, None)?;
         let routed = probe.connect(&remote.into());
         let routed = routed.and_then(|()| std::net::UdpSocket::from(probe).local_addr());
@@ -178,7 +182,7 @@ impl Sockets {
     }
 }
 
-fn expand(addresses: &[IpAddr]) -> Result<Vec<IpAddr>, UdpError> {
+fn expand_wildcards(addresses: &[IpAddr]) -> Result<Vec<IpAddr>, UdpError> {
     let mut expanded = Vec::new();
     for address in addresses {
         if !address.is_unspecified() {
@@ -214,22 +218,22 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     }
     socket.set_nonblocking(true)?;
     // Enlarge the buffers to absorb a burst of registrations. The kernel may cap the size.
-    let _ = socket.set_recv_buffer_size(KERNEL_BUFFER);
-    let _ = socket.set_send_buffer_size(KERNEL_BUFFER);
+    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-async fn read(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<Datagram>) {
-    let mut buffer = vec![0; LONGEST];
+async fn receive_loop(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<Datagram>) {
+    let mut buffer = vec![0; MAX_DATAGRAM_LEN];
     loop {
         match socket.recv_from(&mut buffer).await {
             Ok((length, remote)) => {
-                let octets = buffer.get(..length).unwrap_or_default().to_vec();
+                let bytes = buffer.get(..length).unwrap_or_default().to_vec();
                 let datagram = Datagram {
                     local,
                     remote: SocketAddr::new(remote.ip().to_canonical(), remote.port()),
-                    octets,
+                    bytes,
                 };
                 // Drop the datagram if the queue is full, to bound memory use. The sender will
                 // retransmit it.
@@ -252,12 +256,12 @@ mod tests {
     use super::*;
 
     /// First port used by these tests, chosen below the kernel's ephemeral port range.
-    const OWN_PORTS: u16 = 31_500;
+    const BASE_PORT: u16 = 31_500;
 
     #[tokio::test]
-    async fn an_answer_leaves_from_the_address_the_question_came_to() {
+    async fn response_is_sent_from_address_that_received_request() {
         let client = UdpSocket::bind("127.0.0.1:0").await.expect("bound");
-        let [port, nat_traversal_port] = [OWN_PORTS, OWN_PORTS + 1];
+        let [port, nat_traversal_port] = [BASE_PORT, BASE_PORT + 1];
         let addresses = ["127.0.0.2", "127.0.0.3"].map(|text| text.parse().expect("address"));
         let mut sockets = Sockets::bind(&addresses, port, nat_traversal_port).expect("bound");
         for address in addresses {
@@ -267,12 +271,12 @@ mod tests {
                 .expect("sent");
             let datagram = sockets.receive().await;
             assert_eq!(datagram.local, SocketAddr::new(address, port));
-            let answer = Transmit {
+            let response = Transmit {
                 local: datagram.local,
                 remote: datagram.remote,
                 payload: b"answer".to_vec(),
             };
-            sockets.send(&answer, None);
+            sockets.send(&response, None);
             let mut buffer = [0; 16];
             let (length, from) = client.recv_from(&mut buffer).await.expect("received");
             assert_eq!((&buffer[..length], from), (&b"answer"[..], datagram.local));
@@ -281,38 +285,38 @@ mod tests {
 
     // GET VPN row 57
     #[tokio::test]
-    async fn with_named_addresses_no_other_answers_and_without_all_do() {
+    async fn binds_only_configured_addresses_unless_wildcard() {
         let [
             port,
             nat_traversal_port,
             other_port,
             other_nat_traversal_port,
-        ] = [OWN_PORTS + 2, OWN_PORTS + 3, OWN_PORTS + 4, OWN_PORTS + 5];
+        ] = [BASE_PORT + 2, BASE_PORT + 3, BASE_PORT + 4, BASE_PORT + 5];
         let own: IpAddr = "127.0.0.2".parse().expect("address");
-        let ask = async |address: IpAddr, port: u16| {
+        let send_request = async |address: IpAddr, port: u16| {
             let client = UdpSocket::bind("0.0.0.0:0").await.expect("bound");
             client.connect((address, port)).await.expect("a route");
             client.send(b"question").await.expect("sent");
             client
         };
         let mut named = Sockets::bind(&[own], port, nat_traversal_port).expect("bound");
-        let refused = ask("127.0.0.3".parse().expect("address"), port).await;
+        let refused = send_request("127.0.0.3".parse().expect("address"), port).await;
         let mut buffer = [0; 16];
-        let answer = refused.recv(&mut buffer).await;
-        assert!(answer.is_err(), "expected ICMP port unreachable");
-        let _asked = ask(own, port).await;
+        let response = refused.recv(&mut buffer).await;
+        assert!(response.is_err(), "expected ICMP port unreachable");
+        let _client = send_request(own, port).await;
         assert_eq!(named.receive().await.local.ip(), own);
         drop(named);
         let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let mut all = Sockets::bind(&[any], other_port, other_nat_traversal_port).expect("bound");
         let (address, _) = all.sockets.first().expect("an address of this host");
         let (ip, port) = (address.ip(), address.port());
-        let _asked = ask(ip, port).await;
+        let _client = send_request(ip, port).await;
         assert_eq!(all.receive().await.local.ip(), ip);
     }
 
     #[tokio::test]
-    async fn a_port_in_use_is_named() {
+    async fn bind_error_names_address_in_use() {
         let holder = std::net::UdpSocket::bind("127.0.0.1:0").expect("bound");
         let address = holder.local_addr().expect("bound");
         let Err(error) = Sockets::bind(&[address.ip()], address.port(), 4501) else {

@@ -7,25 +7,25 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 
 /// Free space counts as low below the volume size divided by this number.
-const PART: u64 = 10;
+const LOW_SPACE_DIVISOR: u64 = 10;
 /// Free space in bytes that never counts as low, whatever the volume size. The state of the largest
 /// group needs far less.
-const PLENTY: u64 = 1 << 30;
+const SUFFICIENT_FREE_BYTES: u64 = 1 << 30;
 
 /// Free and total space of a volume, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     /// Bytes available to this process.
     pub free: u64,
     pub size: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// Measures the volume that contains `directory`, or its nearest existing ancestor if the
     /// directory does not exist yet.
-    pub fn of(directory: &Path) -> io::Result<Self> {
-        let there = directory.ancestors().find(|path| path.exists());
-        let volume = statvfs(there.unwrap_or(Path::new(".")))?;
+    pub fn for_directory(directory: &Path) -> io::Result<Self> {
+        let existing = directory.ancestors().find(|path| path.exists());
+        let volume = statvfs(existing.unwrap_or(Path::new(".")))?;
         let unit = volume.fragment_size();
         Ok(Self {
             free: volume.blocks_available().saturating_mul(unit),
@@ -34,17 +34,17 @@ impl Room {
     }
 
     /// Returns whether free space is below both 10% of the volume and 1 GiB.
-    pub fn is_scarce(&self) -> bool {
-        self.free < PLENTY && self.free < self.size / PART
+    pub fn is_low(&self) -> bool {
+        self.free < SUFFICIENT_FREE_BYTES && self.free < self.size / LOW_SPACE_DIVISOR
     }
 }
 
-impl fmt::Display for Room {
+impl fmt::Display for DiskSpace {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mebibytes = |octets: u64| octets as f64 / f64::from(1 << 20);
+        let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         let (free, size) = (mebibytes(self.free), mebibytes(self.size));
         write!(formatter, "{free:.1} MiB of {size:.1} MiB are free")?;
-        if self.is_scarce() {
+        if self.is_low() {
             write!(
                 formatter,
                 "; free up space, because the key server exits when the volume is full"
@@ -59,25 +59,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenth_left_is_little_except_on_a_large_volume() {
-        let room = |free, size| Room { free, size };
-        assert!(!room(200_000, 2_000_000).is_scarce());
-        assert!(room(199_999, 2_000_000).is_scarce());
-        assert!(!room(PLENTY, 100 * PLENTY).is_scarce());
-        assert!(room(PLENTY - 1, 100 * PLENTY).is_scarce());
-        let words = room(1 << 19, 10 << 20).to_string();
+    fn less_than_a_tenth_free_is_low_except_on_large_volumes() {
+        let space = |free, size| DiskSpace { free, size };
+        assert!(!space(200_000, 2_000_000).is_low());
+        assert!(space(199_999, 2_000_000).is_low());
+        assert!(!space(SUFFICIENT_FREE_BYTES, 100 * SUFFICIENT_FREE_BYTES).is_low());
+        assert!(space(SUFFICIENT_FREE_BYTES - 1, 100 * SUFFICIENT_FREE_BYTES).is_low());
+        let message = space(1 << 19, 10 << 20).to_string();
         assert_eq!(
-            words,
+            message,
             "0.5 MiB of 10.0 MiB are free; free up space, because the key server exits when the volume is full"
         );
     }
 
     #[test]
-    fn a_directory_that_is_not_there_yet_will_be_on_the_volume_of_the_one_above() {
+    fn missing_directory_uses_volume_of_nearest_ancestor() {
         let directory = tempfile::tempdir().expect("a directory");
         let later = directory.path().join("state").join("ks-0");
-        let (here, there) = (Room::of(directory.path()), Room::of(&later));
-        let size = |room: io::Result<Room>| room.expect("statvfs succeeds").size;
+        let (here, there) = (
+            DiskSpace::for_directory(directory.path()),
+            DiskSpace::for_directory(&later),
+        );
+        let size = |space: io::Result<DiskSpace>| space.expect("statvfs succeeds").size;
         assert_eq!(size(here), size(there));
     }
 }

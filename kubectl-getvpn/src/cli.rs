@@ -9,11 +9,13 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use self::cluster::{ClusterCommand, Listing, MemberCommand, Protect, RsaCommand, Targets};
-use self::completion::Completer;
+pub use self::cluster::{
+    ClusterCommand, ListArgs, MemberCommand, NamespaceArgs, ProtectArgs, RsaCommand,
+};
+use self::completion::CompletionTarget;
 pub use crate::cluster::arguments::ClusterArguments;
-pub use crate::cluster::table::Output;
-use crate::explain::Question;
+pub use crate::cluster::table::OutputFormat;
+use crate::explain::PacketQuery;
 
 /// Group encrypted transport VPN: show and manage groups, key servers and members.
 #[derive(Parser)]
@@ -39,7 +41,7 @@ Exit codes: 0 success, 1 error, 2 usage or environment, 3 checks failed.";
 
 /// Arguments that describe the packet for `explain`.
 #[derive(clap::Args, Debug)]
-pub struct Packet {
+pub struct PacketArgs {
     /// Source address. On a cluster, this can also be a pod or workload: NAME, KIND/NAME or
     /// NAMESPACE/KIND/NAME
     pub source: String,
@@ -53,9 +55,9 @@ pub struct Packet {
     pub ports: Vec<u16>,
 }
 
-impl Packet {
-    pub(crate) fn question(&self, source: IpAddr, destination: IpAddr) -> Question {
-        Question {
+impl PacketArgs {
+    pub(crate) fn to_query(&self, source: IpAddr, destination: IpAddr) -> PacketQuery {
+        PacketQuery {
             source,
             destination,
             protocol: self.protocol,
@@ -83,7 +85,7 @@ pub enum Command {
         #[arg(short, long)]
         file: Vec<PathBuf>,
         #[command(flatten)]
-        packet: Packet,
+        packet: PacketArgs,
     },
     /// Run real key servers and members on this machine, each in a network namespace
     #[command(subcommand)]
@@ -96,7 +98,7 @@ pub enum Command {
     Completion {
         /// Shell to generate completions for, or kubectl
         #[arg(value_enum)]
-        shell: Completer,
+        shell: CompletionTarget,
         /// Arguments after `kubectl getvpn`; the last argument is completed
         #[arg(last = true, hide = true)]
         words: Vec<String>,
@@ -144,7 +146,7 @@ pub enum ImportCommand {
 
 /// Arguments that select a lab.
 #[derive(Args, Clone)]
-pub struct Which {
+pub struct LabSelector {
     /// Name of the lab; optional while only one is running
     #[arg(long)]
     pub name: Option<String>,
@@ -179,7 +181,7 @@ pub enum LabCommand {
     )]
     Apply {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// File or directory with all resources of the lab; `-` for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
@@ -190,7 +192,7 @@ pub enum LabCommand {
     /// Show key servers, members and keys
     Status {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
     },
     /// Ping from one node or host to another, or between every pair of members and hosts behind
     /// them
@@ -199,7 +201,7 @@ pub enum LabCommand {
     )]
     Ping {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Source and destination node or host
         #[arg(num_args = 2, value_names = ["FROM", "TO"], required_unless_present = "all", conflicts_with = "all")]
         nodes: Vec<String>,
@@ -217,7 +219,7 @@ pub enum LabCommand {
     #[command(after_help = "Example:\n  kubectl getvpn lab exec m-1 -- ip route get 10.1.2.2")]
     Exec {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Name of a node or host, or `core` for the core network
         node: String,
         /// Command to run and its arguments
@@ -227,7 +229,7 @@ pub enum LabCommand {
     /// Capture packets in the core network, and report unencrypted protected traffic and reused IVs
     Capture {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Write the packets to this file (pcapng)
         #[arg(short, long)]
         write: Option<PathBuf>,
@@ -244,7 +246,7 @@ pub enum LabCommand {
     )]
     Kill {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Node name, or `primary` for the primary key server
         node: String,
         /// Send SIGTERM for a clean exit, instead of SIGKILL
@@ -257,7 +259,7 @@ pub enum LabCommand {
     )]
     Partition {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Node to disconnect
         node: String,
         /// Disconnect only from this node
@@ -266,7 +268,7 @@ pub enum LabCommand {
     /// Restart killed nodes, remove partitions, and wait until the nodes are ready
     Heal {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Node to heal; all nodes by default
         node: Option<String>,
         /// Heal all nodes (the default)
@@ -276,7 +278,7 @@ pub enum LabCommand {
     /// Rekey a group now
     Rekey {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Group name; optional if the lab has only one group
         group: Option<String>,
         /// Also replace the staged keys, and delete all old keys
@@ -286,21 +288,21 @@ pub enum LabCommand {
     /// Evict a member from its groups
     Evict {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Member to evict
         member: String,
     },
     /// Let an evicted member register with its groups again
     Admit {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Member to admit
         member: String,
     },
     /// Show the last lines of a node's log
     Logs {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Node name
         node: String,
         /// Number of lines to show
@@ -313,7 +315,7 @@ pub enum LabCommand {
     /// Stop a lab and remove everything it created
     Down {
         #[command(flatten)]
-        which: Which,
+        which: LabSelector,
         /// Stop all labs on this machine
         #[arg(long, conflicts_with = "name")]
         all: bool,

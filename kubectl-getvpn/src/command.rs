@@ -12,26 +12,26 @@ use clap::CommandFactory;
 use runtime::version;
 use serde_json::json;
 
-use crate::cli::completion::{self, Completer};
+use crate::cli::completion::{self, CompletionTarget};
 use crate::cli::{Arguments, Command, ImportCommand};
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::whole;
+use crate::cluster::table::render_structured;
 use crate::explain::explain;
-use crate::import::cisco_ios::Addresses;
+use crate::import::cisco_ios::MigrationAddresses;
 use testbed::error::LabError;
 use testbed::resources::Resources;
 
 /// Exit code for a command whose checks found problems.
-const CHECKS_FAILED: u8 = 3;
+const EXIT_CHECKS_FAILED: u8 = 3;
 
 /// Returns exit code 0 if the checks passed, and 3 otherwise.
-fn verdict(fine: bool) -> ExitCode {
-    ExitCode::from(if fine { 0 } else { CHECKS_FAILED })
+fn check_exit_code(passed: bool) -> ExitCode {
+    ExitCode::from(if passed { 0 } else { EXIT_CHECKS_FAILED })
 }
 
 /// An error from any subcommand. Determines the process exit code.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// A lab error, or a failure to write to standard output.
     #[error(transparent)]
     Lab(#[from] LabError),
@@ -39,7 +39,7 @@ pub(crate) enum Failure {
     Cluster(#[from] ClusterError),
 }
 
-impl Failure {
+impl CommandError {
     /// Creates an error for an invalid command line or a reference to a missing object.
     fn usage(message: impl Into<String>) -> Self {
         ClusterError::Usage(message.into()).into()
@@ -55,14 +55,14 @@ impl Failure {
     }
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
+pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
     let output = arguments.cluster.output;
     match arguments.command {
         Command::Cluster(command) => cluster::run(&arguments.cluster, command),
         #[cfg(target_os = "linux")]
         Command::Lab(command) => Ok(lab::run(command, output)?),
         #[cfg(not(target_os = "linux"))]
-        Command::Lab(_) => Err(Failure::Lab(LabError::Environment(
+        Command::Lab(_) => Err(CommandError::Lab(LabError::Environment(
             "a lab needs Linux network namespaces: run this command on a Linux host or in a Linux virtual machine"
                 .to_owned(),
         ))),
@@ -72,7 +72,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             key_servers,
             routers,
         }) => {
-            let addresses = Addresses {
+            let addresses = MigrationAddresses {
                 key_servers,
                 routers,
             };
@@ -82,47 +82,47 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Explain { file, packet } => {
             let address = |text: &str| {
                 let message = format!("{text:?} is not an IP address; omit --file to use pod names");
-                text.parse().map_err(|_| Failure::usage(message))
+                text.parse().map_err(|_| CommandError::usage(message))
             };
-            let question = packet.question(address(&packet.source)?, address(&packet.destination)?);
+            let query = packet.to_query(address(&packet.source)?, address(&packet.destination)?);
             let resources = Resources::load(&file)?;
             for note in resources.notes() {
-                runtime::complain!("note: {note}");
+                runtime::print_error!("note: {note}");
             }
-            let explanations = explain(&resources, &question)?;
-            if output.is_whole() {
-                say_text!("{}", whole(output, &explanations));
+            let explanations = explain(&resources, &query)?;
+            if output.is_structured() {
+                try_print!("{}", render_structured(output, &explanations));
                 return Ok(ExitCode::SUCCESS);
             }
             for explanation in explanations {
-                say!("{explanation}");
+                try_println!("{explanation}");
             }
             Ok(ExitCode::SUCCESS)
         }
         Command::Completion { shell, words } => {
             match shell {
-                Completer::Kubectl if words.is_empty() => say_text!("{}", completion::PROGRAM),
-                Completer::Kubectl => {
+                CompletionTarget::Kubectl if words.is_empty() => try_print!("{}", completion::KUBECTL_COMPLETION_SCRIPT),
+                CompletionTarget::Kubectl => {
                     let candidates = completion::candidates(Arguments::command(), &words);
-                    let names = cluster::names(&candidates);
-                    say_text!("{}", candidates.text(names));
+                    let names = cluster::completion_names(&candidates);
+                    try_print!("{}", candidates.render(names));
                 }
-                Completer::Shell(shell) => {
+                CompletionTarget::Shell(shell) => {
                     let mut script = Vec::new();
-                    let mut program = Arguments::command();
-                    clap_complete::generate(shell, &mut program, "kubectl-getvpn", &mut script);
-                    say_text!("{}", String::from_utf8_lossy(&script));
+                    let mut cli = Arguments::command();
+                    clap_complete::generate(shell, &mut cli, "kubectl-getvpn", &mut script);
+                    try_print!("{}", String::from_utf8_lossy(&script));
                 }
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Version if output.is_whole() => {
+        Command::Version if output.is_structured() => {
             let build = json!({ "version": version::number(), "commit": version::commit() });
-            say_text!("{}", whole(output, &build));
+            try_print!("{}", render_structured(output, &build));
             Ok(ExitCode::SUCCESS)
         }
         Command::Version => {
-            say!("kubectl-getvpn {}", version::text());
+            try_println!("kubectl-getvpn {}", version::text());
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -8,15 +8,15 @@ use std::fmt;
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
-use operator_core::bypass_pods::without_pods;
-use operator_core::explain::{Answer, rules_in_order};
-use operator_core::group_member::coverage::in_clear;
+use operator_core::bypass_pods::to_wildcard_flow;
+use operator_core::explain::{PolicyMatch, rules_in_order};
+use operator_core::group_member::coverage::bypass_rules;
 use serde::Serialize;
 
-pub(crate) use pods::{End, between};
-pub(crate) use query::{Question, protocol};
+pub(crate) use pods::{PacketEndpoint, explain_between};
+pub(crate) use query::{PacketQuery, protocol};
 
-use query::Fit;
+use query::RuleMatch;
 use testbed::error::LabError;
 use testbed::plan::Plan;
 use testbed::resources::Resources;
@@ -48,9 +48,9 @@ impl fmt::Display for Explanation {
 /// Fails if the packet mixes address families or a policy cannot be built.
 pub(crate) fn explain(
     resources: &Resources,
-    question: &Question,
+    query: &PacketQuery,
 ) -> Result<Vec<Explanation>, LabError> {
-    question.check()?;
+    query.validate()?;
     let policies = resources
         .groups
         .iter()
@@ -58,17 +58,17 @@ pub(crate) fn explain(
         .collect::<Result<Vec<_>, _>>()?;
     let mut lines = Vec::new();
     for policy in &policies {
-        lines.extend(of_members(resources, &[policy], question));
+        lines.extend(explain_for_members(resources, &[policy], query));
     }
-    for together in combinations(resources, &policies) {
-        lines.extend(of_members(resources, &together, question));
+    for combination in group_combinations(resources, &policies) {
+        lines.extend(explain_for_members(resources, &combination, query));
     }
     Ok(lines)
 }
 
 /// Returns each combination of groups that some member belongs to, in that member's order. If the
 /// files define none, returns all groups as one combination.
-fn combinations<'a>(
+fn group_combinations<'a>(
     resources: &Resources,
     policies: &'a [GroupPolicy],
 ) -> Vec<Vec<&'a GroupPolicy>> {
@@ -96,25 +96,29 @@ fn combinations<'a>(
 
 /// Explains the packet when sent by a member of these groups. Returns one explanation per
 /// GroupMember if their results differ.
-fn of_members(
+fn explain_for_members(
     resources: &Resources,
     policies: &[&GroupPolicy],
-    question: &Question,
+    query: &PacketQuery,
 ) -> Vec<Explanation> {
     let explanation = |group_member, result: &str| Explanation {
         groups: policies.iter().map(|policy| policy.name.clone()).collect(),
         group_member,
         result: result.to_owned(),
     };
-    let joins = |it: &&GroupMember| policies.iter().any(|of| of.name == it.spec.group_ref.name);
+    let joins = |it: &&GroupMember| {
+        policies
+            .iter()
+            .any(|policy_ref| policy_ref.name == it.spec.group_ref.name)
+    };
     let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
-        let verdict = verdict(policies, &members, question);
+        let verdict = describe_verdict(policies, &members, query);
         return vec![explanation(None, &verdict)];
     }
     let verdicts: Vec<String> = members
         .iter()
-        .map(|member| verdict(policies, &[*member], question))
+        .map(|member| describe_verdict(policies, &[*member], query))
         .collect();
     match verdicts.split_first() {
         Some((first, others)) if others.iter().all(|other| other == first) => {
@@ -131,37 +135,43 @@ fn of_members(
 /// Describes the first entry that matches the packet, searching the members' bypass lists and then
 /// each group's rules. A conditional match is reported with its condition, and the search
 /// continues.
-fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Question) -> String {
-    let mut said = String::new();
-    let fit = |flow: &Flow| {
+fn describe_verdict(
+    policies: &[&GroupPolicy],
+    members: &[&GroupMember],
+    query: &PacketQuery,
+) -> String {
+    let mut output = String::new();
+    let rule_match = |flow: &Flow| {
         // Bypass flows are written in the outbound direction, so skip their mirrored inbound rules.
-        let rules = in_clear(flow)
+        let rules = bypass_rules(flow)
             .into_iter()
             .filter(|rule| rule.name == flow.name);
-        let fits = rules.map(|rule| question.fits(&rule));
-        fits.max().unwrap_or(Fit::No)
+        let matches = rules.map(|rule| query.match_rule(&rule));
+        matches.max().unwrap_or(RuleMatch::No)
     };
     for member in members {
         let name = member.metadata.name.as_deref().unwrap_or_default();
-        let what = |flow: &str, list: &str| {
+        let outcome = |flow: &str, list: &str| {
             format!("flow `{flow}` in `{list}` of `{name}` leaves it unencrypted")
         };
         for flow in &member.spec.bypass {
-            let what = what(&flow.name, "bypass");
-            match fit(flow) {
-                Fit::Yes => return said + &what,
-                Fit::If(condition) => said += &under(&condition, &what),
-                Fit::No => {}
+            let outcome = outcome(&flow.name, "bypass");
+            match rule_match(flow) {
+                RuleMatch::Yes => return output + &outcome,
+                RuleMatch::Conditional(condition) => {
+                    output += &conditional_clause(&condition, &outcome)
+                }
+                RuleMatch::No => {}
             }
         }
         for flow in &member.spec.bypass_pods {
-            const PODS: &str = "it goes to one of the pods that the flow names";
-            let condition = match fit(&without_pods(flow)) {
-                Fit::Yes => PODS.to_owned(),
-                Fit::If(condition) => format!("{condition}, and {PODS}"),
-                Fit::No => continue,
+            const POD_CONDITION: &str = "it goes to one of the pods that the flow names";
+            let condition = match rule_match(&to_wildcard_flow(flow)) {
+                RuleMatch::Yes => POD_CONDITION.to_owned(),
+                RuleMatch::Conditional(condition) => format!("{condition}, and {POD_CONDITION}"),
+                RuleMatch::No => continue,
             };
-            said += &under(&condition, &what(&flow.name, "bypassPods"));
+            output += &conditional_clause(&condition, &outcome(&flow.name, "bypassPods"));
         }
     }
     for policy in policies {
@@ -169,32 +179,34 @@ fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Quest
             .iter()
             .find(|member| member.spec.group_ref.name == policy.name);
         for (association, rule) in rules_in_order(policy) {
-            let fit = question.fits(rule);
-            if fit == Fit::No {
+            let rule_match = query.match_rule(rule);
+            if rule_match == RuleMatch::No {
                 continue;
             }
-            let but = but(policy, member.copied(), rule, question);
-            let what = format!("{}{but}", Answer::Rule { association, rule });
-            match fit {
-                Fit::If(condition) => said += &under(&condition, &what),
-                _ => return said + &what,
+            let caveat = encryption_caveat(policy, member.copied(), rule, query);
+            let outcome = format!("{}{caveat}", PolicyMatch::Rule { association, rule });
+            match rule_match {
+                RuleMatch::Conditional(condition) => {
+                    output += &conditional_clause(&condition, &outcome)
+                }
+                _ => return output + &outcome,
             }
         }
     }
-    said + &without_rule(policies, question)
+    output + &describe_no_match(policies, query)
 }
 
-fn under(condition: &str, what: &str) -> String {
-    format!("{what} if {condition}; otherwise ")
+fn conditional_clause(condition: &str, outcome: &str) -> String {
+    format!("{outcome} if {condition}; otherwise ")
 }
 
 /// Returns a clause explaining why a packet that matches a permit rule may still be sent
 /// unencrypted, or an empty string.
-fn but(
+fn encryption_caveat(
     policy: &GroupPolicy,
     member: Option<&GroupMember>,
     rule: &Rule,
-    question: &Question,
+    query: &PacketQuery,
 ) -> String {
     if rule.action == Action::Deny {
         return String::new();
@@ -206,7 +218,7 @@ fn but(
         MemberDirection::InboundOnly => {
             ", but the member has `direction: InboundOnly`: it is sent unencrypted".to_owned()
         }
-        _ if question.may_be_registration(REGISTRATION_PORTS) => {
+        _ if query.may_be_registration(REGISTRATION_PORTS) => {
             ", unless it is a registration or a rekey: those go unencrypted between members and key servers, regardless of the rules"
                 .to_owned()
         }
@@ -215,14 +227,14 @@ fn but(
 }
 
 /// Describes a packet that matches no rule, noting if a permit rule matches the reverse direction.
-fn without_rule(policies: &[&GroupPolicy], question: &Question) -> String {
-    let back = question.back();
+fn describe_no_match(policies: &[&GroupPolicy], query: &PacketQuery) -> String {
+    let reverse = query.reverse();
     let mut all = policies.iter().flat_map(|policy| rules_in_order(policy));
-    match all.find(|(_, rule)| back.fits(rule) == Fit::Yes) {
+    match all.find(|(_, rule)| reverse.match_rule(rule) == RuleMatch::Yes) {
         Some((association, rule)) if rule.action == Action::Permit => {
-            Answer::MissingMirror { association, rule }.to_string()
+            PolicyMatch::MissingMirror { association, rule }.to_string()
         }
-        _ => Answer::NoRule.to_string(),
+        _ => PolicyMatch::NoRule.to_string(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use runtime::standard_output::reader_left;
+use runtime::standard_output::is_broken_pipe;
 
 use crate::cli::Arguments;
 use crate::command;
@@ -17,11 +17,11 @@ pub fn main() -> ExitCode {
     match command::run(Arguments::parse()) {
         Ok(code) => code,
         // A broken pipe on stdout is not an error: the reader (such as `head`) exited early.
-        Err(command::Failure::Lab(LabError::Output(error))) if reader_left(&error) => {
+        Err(command::CommandError::Lab(LabError::Output(error))) if is_broken_pipe(&error) => {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            runtime::complain!("error: {error}");
+            runtime::print_error!("error: {error}");
             ExitCode::from(error.exit_code())
         }
     }

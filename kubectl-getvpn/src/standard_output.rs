@@ -10,13 +10,13 @@ pub(crate) fn write(text: fmt::Arguments<'_>) -> Result<(), LabError> {
 }
 
 /// Like `println!`, but returns write errors from the enclosing function.
-macro_rules! say {
+macro_rules! try_println {
     ($($arguments:tt)+) => {
         $crate::standard_output::write(format_args!("{}\n", format_args!($($arguments)+)))?
     };
 }
 
 /// Like `print!`, but returns write errors from the enclosing function.
-macro_rules! say_text {
+macro_rules! try_print {
     ($($arguments:tt)+) => { $crate::standard_output::write(format_args!($($arguments)+))? };
 }

@@ -14,37 +14,37 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
-use operator_core::key_server::ownership::{self, Foreign};
+use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::labels;
 use runtime::lock;
 use serde::Serialize;
 
-use crate::error::{Doing as _, Error};
-use crate::kube_requests::Namespaced;
+use crate::error::{ApiContext as _, Error};
+use crate::kube_requests::NamespacedResource;
 use crate::metrics::{KindLabel, Metrics};
-use crate::watch_store::Objects;
+use crate::watch_store::WatchStore;
 
 /// Resource version that makes an apply succeed only if the object does not exist yet.
 ///
 /// No object has this version, because the storage revision has advanced before the first object is
 /// written. Using `create` instead would register the operator as an `Update` field manager, so
 /// fields dropped from later applies would not be removed.
-const NEW: &str = "1";
+const CREATE_ONLY_VERSION: &str = "1";
 /// Maximum number of apply attempts when another client modifies the object concurrently.
-const ATTEMPTS: usize = 5;
+const MAX_APPLY_ATTEMPTS: usize = 5;
 
 /// Writes objects with server-side apply. Clones share the cache of applied objects.
 #[derive(Clone)]
 pub struct Applier {
     client: Client,
     metrics: Metrics,
-    applied: Arc<Mutex<HashMap<Key, Applied>>>,
+    applied: Arc<Mutex<HashMap<ObjectKey, LastApplied>>>,
     /// Objects that could not be applied because a third-party object has the same name.
-    taken: Arc<Mutex<BTreeSet<Key>>>,
+    name_conflicts: Arc<Mutex<BTreeSet<ObjectKey>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Key {
+struct ObjectKey {
     kind: String,
     namespace: String,
     name: String,
@@ -52,7 +52,7 @@ struct Key {
 
 /// Fingerprint of the last applied manifest, and the object version that resulted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Applied {
+struct LastApplied {
     fingerprint: String,
     version: Option<String>,
 }
@@ -64,19 +64,19 @@ impl Applier {
             client,
             metrics,
             applied: Arc::default(),
-            taken: Arc::default(),
+            name_conflicts: Arc::default(),
         }
     }
 
     /// Returns whether the last apply of this object failed because a third-party object has its
     /// name.
-    pub fn is_taken(&self, kind: &str, namespace: &str, name: &str) -> bool {
-        let key = Key {
+    pub fn has_name_conflict(&self, kind: &str, namespace: &str, name: &str) -> bool {
+        let key = ObjectKey {
             kind: kind.to_owned(),
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        lock(&self.taken).contains(&key)
+        lock(&self.name_conflicts).contains(&key)
     }
 
     /// Applies `object`, unless the same manifest was applied before and `existing`, the metadata
@@ -84,98 +84,98 @@ impl Applier {
     ///
     /// Fails with [`Error::NameConflict`] if a third-party object has the name. Also fails if the
     /// API server rejects the request.
-    pub async fn ensure<K: Namespaced + Serialize>(
+    pub async fn ensure<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
-        present: Option<&ObjectMeta>,
+        existing: Option<&ObjectMeta>,
     ) -> Result<bool, Error> {
         let meta = object.meta();
-        let key = Key {
+        let key = ObjectKey {
             kind: K::kind(&()).into_owned(),
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
         };
-        let wanted = fingerprint::of(object);
-        let with_version_of = |meta: &ObjectMeta| Applied {
-            fingerprint: wanted.clone(),
-            version: version(meta),
+        let desired_fingerprint = fingerprint::hash_hex(object);
+        let to_last_applied = |meta: &ObjectMeta| LastApplied {
+            fingerprint: desired_fingerprint.clone(),
+            version: content_version(meta),
         };
-        if let Some(present) = present
-            && lock(&self.applied).get(&key) == Some(&with_version_of(present))
+        if let Some(existing) = existing
+            && lock(&self.applied).get(&key) == Some(&to_last_applied(existing))
         {
             return Ok(false);
         }
-        let result = self.write(object, &key, present).await;
+        let result = self.write(object, &key, existing).await;
         match &result {
-            Err(Error::Foreign(_)) => lock(&self.taken).insert(key.clone()),
-            _ => lock(&self.taken).remove(&key),
+            Err(Error::NameConflict(_)) => lock(&self.name_conflicts).insert(key.clone()),
+            _ => lock(&self.name_conflicts).remove(&key),
         };
         let result = result?;
-        lock(&self.applied).insert(key, with_version_of(result.meta()));
+        lock(&self.applied).insert(key, to_last_applied(result.meta()));
         Ok(true)
     }
 
     /// Calls [`Self::ensure`] with the object's cached metadata from `watched`.
-    pub async fn ensure_watched<K: Namespaced + Serialize>(
+    pub async fn ensure_watched<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
-        watched: &Objects<PartialObjectMeta<K>>,
+        watched: &WatchStore<PartialObjectMeta<K>>,
     ) -> Result<(), Error> {
-        let present = watched.get(&object.namespace().unwrap_or_default(), &object.name_any());
-        let present = present.as_deref().map(|present| &present.metadata);
-        self.ensure(object, present).await.map(drop)
+        let existing = watched.get(&object.namespace().unwrap_or_default(), &object.name_any());
+        let existing = existing.as_deref().map(|existing| &existing.metadata);
+        self.ensure(object, existing).await.map(drop)
     }
 
     /// Creates or updates the object. `existing` is its last known metadata, which may be stale.
-    async fn write<K: Namespaced + Serialize>(
+    async fn write<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
-        key: &Key,
-        present: Option<&ObjectMeta>,
+        key: &ObjectKey,
+        existing: Option<&ObjectMeta>,
     ) -> Result<K, Error> {
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
-        let what = || format!("apply {} {}/{}", key.kind, key.namespace, key.name);
+        let operation = || format!("apply {} {}/{}", key.kind, key.namespace, key.name);
         // Force the apply, to revert changes that other field managers made to the operator's
         // fields.
         let parameters = PatchParams::apply(labels::MANAGER).force();
-        let mut present = present.cloned();
+        let mut existing = existing.cloned();
         let mut keep_owners = false;
-        for _ in 0..ATTEMPTS {
-            let mut form = object.clone();
-            match &present {
-                None => form.meta_mut().resource_version = Some(NEW.to_owned()),
-                Some(present) => {
-                    own(&key.kind, object.meta(), present)?;
-                    let meta = form.meta_mut();
-                    meta.uid.clone_from(&present.uid);
-                    meta.resource_version.clone_from(&present.resource_version);
+        for _ in 0..MAX_APPLY_ATTEMPTS {
+            let mut manifest = object.clone();
+            match &existing {
+                None => manifest.meta_mut().resource_version = Some(CREATE_ONLY_VERSION.to_owned()),
+                Some(existing) => {
+                    check_ownership(&key.kind, object.meta(), existing)?;
+                    let meta = manifest.meta_mut();
+                    meta.uid.clone_from(&existing.uid);
+                    meta.resource_version.clone_from(&existing.resource_version);
                     meta.owner_references = if keep_owners {
-                        present.owner_references.clone()
+                        existing.owner_references.clone()
                     } else {
-                        ownership::owners(object.meta(), present)
+                        ownership::owner_references(object.meta(), existing)
                     };
                 }
             }
             match api
-                .patch(&key.name, &parameters, &Patch::Apply(&form))
+                .patch(&key.name, &parameters, &Patch::Apply(&manifest))
                 .await
             {
                 Ok(result) => {
-                    self.count(key, result.meta());
+                    self.record_apply(key, result.meta());
                     return Ok(result);
                 }
                 // The object was created, replaced or modified concurrently. Fetch its metadata
                 // again and retry.
                 Err(kube::Error::Api(status)) if status.code == 409 => {
-                    present = look(&api, key).await.doing(what)?;
+                    existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
                 // Some clusters require delete permission to change owner references. Retry with
                 // the existing owners, because an object restored from a backup is still usable.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners
-                        && present.as_ref().is_some_and(|present| {
-                            present.owner_references != form.meta().owner_references
+                        && existing.as_ref().is_some_and(|existing| {
+                            existing.owner_references != manifest.meta().owner_references
                         }) =>
                 {
                     tracing::warn!(
@@ -187,16 +187,16 @@ impl Applier {
                     );
                     keep_owners = true;
                 }
-                Err(error) => return Err(error).doing(what),
+                Err(error) => return Err(error).api_context(operation),
             }
         }
-        Err(Error::Retried(format!(
+        Err(Error::Transient(format!(
             "{}: another client keeps changing it",
-            what()
+            operation()
         )))
     }
 
-    fn count(&self, key: &Key, result: &ObjectMeta) {
+    fn record_apply(&self, key: &ObjectKey, result: &ObjectMeta) {
         let kind = kind_label(&key.kind);
         self.metrics
             .applies
@@ -214,19 +214,28 @@ impl Applier {
 
 /// Checks that the operator owns `existing` and may overwrite it with `desired`. Fails with
 /// [`Error::NameConflict`] otherwise.
-pub fn own(kind: &str, wanted: &ObjectMeta, present: &ObjectMeta) -> Result<(), Error> {
-    if ownership::is_ours(wanted, present) {
+pub fn check_ownership(
+    kind: &str,
+    desired: &ObjectMeta,
+    existing: &ObjectMeta,
+) -> Result<(), Error> {
+    if ownership::is_owned(desired, existing) {
         return Ok(());
     }
-    Err(Error::Foreign(vec![Foreign::instead_of(kind, wanted)]))
+    Err(Error::NameConflict(vec![ConflictingObject::from_desired(
+        kind, desired,
+    )]))
 }
 
 /// Moves name conflicts from `result` into `conflicts`, so that reconciliation can continue with
 /// the unaffected objects. Other errors are passed through.
-pub fn aside(foreign: &mut Vec<Foreign>, result: Result<(), Error>) -> Result<(), Error> {
+pub fn collect_conflicts(
+    conflicts: &mut Vec<ConflictingObject>,
+    result: Result<(), Error>,
+) -> Result<(), Error> {
     match result {
-        Err(Error::Foreign(more)) => {
-            foreign.extend(more);
+        Err(Error::NameConflict(more)) => {
+            conflicts.extend(more);
             Ok(())
         }
         other => other,
@@ -235,7 +244,10 @@ pub fn aside(foreign: &mut Vec<Foreign>, result: Result<(), Error>) -> Result<()
 
 /// Fetches the object's current metadata. The operator's RBAC role allows `get` but not `list` for
 /// Secrets, and `list` but not `get` for the other kinds.
-async fn look<K: Namespaced>(api: &Api<K>, key: &Key) -> kube::Result<Option<ObjectMeta>> {
+async fn fetch_metadata<K: NamespacedResource>(
+    api: &Api<K>,
+    key: &ObjectKey,
+) -> kube::Result<Option<ObjectMeta>> {
     let found = if key.kind == "Secret" {
         api.get_metadata_opt(&key.name).await?
     } else {
@@ -251,12 +263,16 @@ async fn look<K: Namespaced>(api: &Api<K>, key: &Key) -> kube::Result<Option<Obj
 ///
 /// The value covers the UID, the generation, and the metadata that does not increment the
 /// generation. Kinds without a generation use their resource version.
-fn version(meta: &ObjectMeta) -> Option<String> {
+fn content_version(meta: &ObjectMeta) -> Option<String> {
     if meta.generation.is_none() {
         return meta.resource_version.clone();
     }
-    let uncounted = (&meta.labels, &meta.annotations, &meta.owner_references);
-    Some(fingerprint::of(&(&meta.uid, meta.generation, uncounted)))
+    let unversioned_metadata = (&meta.labels, &meta.annotations, &meta.owner_references);
+    Some(fingerprint::hash_hex(&(
+        &meta.uid,
+        meta.generation,
+        unversioned_metadata,
+    )))
 }
 
 /// Maps a resource kind to its metric label value.
@@ -282,18 +298,18 @@ mod tests {
     use std::collections::BTreeMap;
 
     use k8s_openapi::api::core::v1::ConfigMap;
-    use operator_core::key_server::build::of_group;
+    use operator_core::key_server::build::common_metadata;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fake_api_server::ApiServer;
+    use crate::fake_api_server::FakeApiServer;
 
     const PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
 
     /// Returns the desired ConfigMap of the group `news` with the given UID.
-    fn wanted(uid: &str, text: &str) -> ConfigMap {
+    fn desired_config_map(uid: &str, text: &str) -> ConfigMap {
         let mut object = ConfigMap {
-            metadata: of_group("news", uid),
+            metadata: common_metadata("news", uid),
             data: Some(BTreeMap::from([("file".to_owned(), text.to_owned())])),
             ..ConfigMap::default()
         };
@@ -306,36 +322,41 @@ mod tests {
         serde_json::from_value(object["metadata"].clone()).expect("metadata")
     }
 
-    fn applier(server: &ApiServer) -> Applier {
+    fn applier(server: &FakeApiServer) -> Applier {
         Applier::new(server.client(), Metrics::new(|_| {}).0)
     }
 
     /// Returns a ConfigMap with the same name that the operator does not own.
-    fn of_somebody_else() -> Value {
+    fn third_party_config_map() -> Value {
         json!({ "metadata": { "name": "news-ks" }, "data": { "a": "b" } })
     }
 
     #[tokio::test]
-    async fn an_object_of_somebody_else_stays_as_it_is_whenever_it_appears() {
-        let server = ApiServer::default();
+    async fn never_overwrites_third_party_object() {
+        let server = FakeApiServer::default();
         let applier = applier(&server);
-        let first = server.put(PATH, of_somebody_else());
+        let first = server.put(PATH, third_party_config_map());
         // The watch does not include objects without the operator's labels.
-        let refused = applier.ensure(&wanted("1", "x"), None).await;
-        assert!(matches!(refused, Err(Error::Foreign(_))), "{refused:?}");
+        let rejected = applier.ensure(&desired_config_map("1", "x"), None).await;
+        assert!(
+            matches!(rejected, Err(Error::NameConflict(_))),
+            "{rejected:?}"
+        );
         assert_eq!(server.get(PATH), Some(first));
-        assert!(applier.is_taken("ConfigMap", "wan", "news-ks"));
+        assert!(applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
         server.remove(PATH);
-        let made = applier.ensure(&wanted("1", "x"), None).await;
-        assert!(made.expect("made"));
-        assert!(!applier.is_taken("ConfigMap", "wan", "news-ks"));
+        let created = applier.ensure(&desired_config_map("1", "x"), None).await;
+        assert!(created.expect("made"));
+        assert!(!applier.has_name_conflict("ConfigMap", "wan", "news-ks"));
 
         // A third party replaces the operator's object after its metadata was read.
         let seen = metadata(&server.get(PATH).expect("ours"));
-        let second = server.put(PATH, of_somebody_else());
-        let refused = applier.ensure(&wanted("1", "y"), Some(&seen)).await;
-        let message = refused.expect_err("not ours").to_string();
+        let second = server.put(PATH, third_party_config_map());
+        let rejected = applier
+            .ensure(&desired_config_map("1", "y"), Some(&seen))
+            .await;
+        let message = rejected.expect_err("not ours").to_string();
         assert!(
             message.starts_with("ConfigMap `news-ks` is there"),
             "{message}"
@@ -344,42 +365,60 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_did_not_change_is_not_asked_for_and_what_changed_is_made_right() {
-        let server = ApiServer::default();
+    async fn applies_only_when_object_changed() {
+        let server = FakeApiServer::default();
         let applier = applier(&server);
-        applier.ensure(&wanted("1", "x"), None).await.expect("made");
-        assert_eq!(server.requests(), [format!("PATCH {PATH}")]);
+        applier
+            .ensure(&desired_config_map("1", "x"), None)
+            .await
+            .expect("made");
+        assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         let seen = metadata(&server.get(PATH).expect("ours"));
-        let again = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
+        let again = applier
+            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .await;
         assert!(!again.expect("nothing to do"));
-        assert!(server.requests().is_empty());
+        assert!(server.take_requests().is_empty());
 
-        let changed = applier.ensure(&wanted("1", "y"), Some(&seen)).await;
+        let changed = applier
+            .ensure(&desired_config_map("1", "y"), Some(&seen))
+            .await;
         assert!(changed.expect("changed"));
-        assert_eq!(server.requests(), [format!("PATCH {PATH}")]);
+        assert_eq!(server.take_requests(), [format!("PATCH {PATH}")]);
         // The metadata from the watch is now stale.
-        let changed = applier.ensure(&wanted("1", "z"), Some(&seen)).await;
+        let changed = applier
+            .ensure(&desired_config_map("1", "z"), Some(&seen))
+            .await;
         assert!(changed.expect("changed"));
         assert_eq!(server.get(PATH).expect("ours")["data"]["file"], "z");
     }
 
     #[tokio::test]
-    async fn labels_that_somebody_removes_come_back_although_they_count_for_no_generation() {
-        let server = ApiServer::default();
+    async fn restores_removed_labels_despite_unchanged_generation() {
+        let server = FakeApiServer::default();
         let applier = applier(&server);
-        applier.ensure(&wanted("1", "x"), None).await.expect("made");
+        applier
+            .ensure(&desired_config_map("1", "x"), None)
+            .await
+            .expect("made");
         let mut object = server.get(PATH).expect("ours");
         object["metadata"]["generation"] = json!(1);
         let seen = metadata(&server.put(PATH, object.clone()));
-        let changed = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
+        let changed = applier
+            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .await;
         assert!(changed.expect("apply succeeds"));
         let seen = metadata(&server.get(PATH).expect("ours"));
-        let again = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
+        let again = applier
+            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .await;
         assert!(!again.expect("nothing to do"), "{seen:?}");
 
         let labels = std::mem::take(&mut object["metadata"]["labels"]);
         let seen = metadata(&server.put(PATH, object));
-        let changed = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
+        let changed = applier
+            .ensure(&desired_config_map("1", "x"), Some(&seen))
+            .await;
         assert!(changed.expect("labels are restored"));
         assert_eq!(
             server.get(PATH).expect("ours")["metadata"]["labels"],
@@ -388,28 +427,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn objects_from_a_backup_are_taken_over_also_where_their_owner_cannot_be_changed() {
-        for fixed in [false, true] {
-            for earlier in [None, Some("earlier")] {
-                let server = ApiServer::default();
-                let mut restored = json!(wanted(earlier.unwrap_or_default(), "old"));
-                if earlier.is_none() {
+    async fn adopts_restored_objects_even_if_owner_cannot_change() {
+        for owner_change_forbidden in [false, true] {
+            for previous_owner in [None, Some("earlier")] {
+                let server = FakeApiServer::default();
+                let mut restored = json!(desired_config_map(
+                    previous_owner.unwrap_or_default(),
+                    "old"
+                ));
+                if previous_owner.is_none() {
                     restored["metadata"]["ownerReferences"] = Value::Null;
                 }
                 let restored = metadata(&server.put(PATH, restored));
-                if fixed {
-                    server.fix_owners();
+                if owner_change_forbidden {
+                    server.forbid_owner_changes();
                 }
                 let applied = applier(&server)
-                    .ensure(&wanted("now", "new"), Some(&restored))
+                    .ensure(&desired_config_map("now", "new"), Some(&restored))
                     .await;
-                assert!(applied.expect("applied"), "{fixed}, {earlier:?}");
+                assert!(
+                    applied.expect("applied"),
+                    "{owner_change_forbidden}, {previous_owner:?}"
+                );
                 let object = server.get(PATH).expect("there");
                 assert_eq!(object["data"]["file"], "new");
                 let owners = metadata(&object).owner_references.unwrap_or_default();
                 let mut controllers = owners.iter().filter(|it| it.controller == Some(true));
                 let controller = controllers.next().map(|owner| owner.uid.as_str());
-                assert_eq!(controller, if fixed { earlier } else { Some("now") });
+                assert_eq!(
+                    controller,
+                    if owner_change_forbidden {
+                        previous_owner
+                    } else {
+                        Some("now")
+                    }
+                );
             }
         }
     }

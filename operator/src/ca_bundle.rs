@@ -15,89 +15,100 @@ use operator_core::{labels, names};
 use serde_json::json;
 
 use crate::apply::Applier;
-use crate::backoff::BackOff;
+use crate::backoff::Backoff;
 use crate::cli::Switch;
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
+use crate::error::{ApiContext as _, Error};
 use crate::kube_requests;
-use crate::serving::Serving;
-use crate::watch_store::Objects;
+use crate::serving::ServingTls;
+use crate::watch_store::WatchStore;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
-const PERIOD: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval while a namespace has not been listed yet, because no event signals when it
 /// has.
-const SOON: Duration = Duration::from_secs(10);
+const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
-const MANAGER: &str = "getvpn-operator/ca-bundle";
+const FIELD_MANAGER: &str = "getvpn-operator/ca-bundle";
 
 /// Runs the loop that keeps the webhook configuration and the enrolment ConfigMaps up to date.
-pub async fn keep(context: Context, serving: Serving, applier: Applier) {
-    let mut touched = context.stores.namespaces.as_ref().map(Objects::touched);
-    let mut authority = serving.authority.clone();
-    let back_off = BackOff::default();
+pub async fn run_publisher(context: Context, serving: ServingTls, applier: Applier) {
+    let mut namespace_events = context.cache.namespaces.as_ref().map(WatchStore::subscribe);
+    let mut ca_bundle = serving.ca_bundle.clone();
+    let backoff = Backoff::default();
     loop {
-        let pem = authority.borrow_and_update().clone();
+        let pem = ca_bundle.borrow_and_update().clone();
         // Check before publishing, because a namespace that finishes syncing during the publish may
         // be skipped.
-        let awaited = awaits_namespaces(&context);
-        let errors = tell(&context, &applier, &pem).await;
+        let pending = has_unsynced_namespaces(&context);
+        let errors = publish(&context, &applier, &pem).await;
         for error in &errors {
             tracing::warn!(%error, "cannot publish the operator's endpoints in every namespace; retrying");
         }
         // No event signals that a name conflict was resolved, so poll in that case too.
-        let taken = |error: &Error| matches!(error, Error::Foreign(_));
-        let awaited = awaited || errors.iter().any(taken);
-        let pause = pause(&back_off, errors.is_empty(), awaited);
+        let is_name_conflict = |error: &Error| matches!(error, Error::NameConflict(_));
+        let pending = pending || errors.iter().any(is_name_conflict);
+        let delay = next_delay(&backoff, errors.is_empty(), pending);
         let namespaces = async {
-            match &mut touched {
+            match &mut namespace_events {
                 // Treat a lagged receiver like a namespace change.
-                Some(touched) => drop(touched.recv().await),
+                Some(namespace_events) => drop(namespace_events.recv().await),
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
             () = namespaces => {}
-            changed = authority.changed() => if changed.is_err() { return },
+            changed = ca_bundle.changed() => if changed.is_err() { return },
         }
     }
 }
 
 /// Returns the delay before the next publish. The backoff is capped at the regular interval, so
 /// that a namespace that always fails does not delay the other namespaces.
-fn pause(back_off: &BackOff, told: bool, awaited: bool) -> Duration {
-    let longest = if awaited { SOON } else { PERIOD };
-    if told {
-        back_off.succeeded(&0);
-        longest
+fn next_delay(backoff: &Backoff, published: bool, pending: bool) -> Duration {
+    let max_delay = if pending {
+        PENDING_POLL_INTERVAL
     } else {
-        back_off.failed(&0).min(longest)
+        RESYNC_INTERVAL
+    };
+    if published {
+        backoff.reset(&0);
+        max_delay
+    } else {
+        backoff.record_failure(&0).min(max_delay)
     }
 }
 
 /// Returns whether any watched namespace has not completed its initial list.
-fn awaits_namespaces(context: &Context) -> bool {
+fn has_unsynced_namespaces(context: &Context) -> bool {
     let mut watched = context.arguments.watch_namespaces.iter();
-    watched.any(|namespace| !context.stores.knows(namespace))
+    watched.any(|namespace| !context.cache.is_namespace_synced(namespace))
 }
 
 /// Publishes the CA bundle to the webhook configuration and all namespaces with injection.
 /// Continues after a failure and returns all errors.
-pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) -> Vec<Error> {
+pub(crate) async fn publish(context: &Context, applier: &Applier, ca_bundle: &str) -> Vec<Error> {
     let mut errors = Vec::new();
     if context.arguments.webhook == Switch::Enabled {
         for name in WEBHOOK_CONFIGURATIONS {
-            errors.extend(webhook(context, name, authority).await.err());
+            errors.extend(
+                patch_webhook_ca_bundle(context, name, ca_bundle)
+                    .await
+                    .err(),
+            );
         }
     }
     if context.arguments.enrolment == Switch::Enabled {
-        match endpoint(context).await {
+        match enrolment_endpoint(context).await {
             Ok(Some(endpoint)) => {
-                for namespace in injected(context) {
-                    let told = announce(context, applier, authority, &endpoint, namespace).await;
-                    errors.extend(told.err());
+                for namespace in enrolment_namespaces(context) {
+                    let published = apply_enrolment_config_map(
+                        context, applier, ca_bundle, &endpoint, namespace,
+                    )
+                    .await;
+                    errors.extend(published.err());
                 }
             }
             Ok(None) => {}
@@ -108,24 +119,28 @@ pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) 
 }
 
 /// Sets `caBundle` in the MutatingWebhookConfiguration.
-async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), Error> {
+async fn patch_webhook_ca_bundle(
+    context: &Context,
+    name: &str,
+    ca_bundle: &str,
+) -> Result<(), Error> {
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
     let found = api
         .get_opt(name)
         .await
-        .doing(|| format!("read MutatingWebhookConfiguration {name}"))?;
+        .api_context(|| format!("read MutatingWebhookConfiguration {name}"))?;
     // The chart was installed without the webhook configuration, so there is nothing to patch.
     let Some(found) = found else { return Ok(()) };
-    let wanted = ByteString(authority.as_bytes().to_vec());
+    let desired = ByteString(ca_bundle.as_bytes().to_vec());
     let webhooks = found.webhooks.unwrap_or_default();
-    let knows = |it: &MutatingWebhook| it.client_config.ca_bundle.as_ref() == Some(&wanted);
-    if webhooks.iter().all(knows) {
+    let is_current = |it: &MutatingWebhook| it.client_config.ca_bundle.as_ref() == Some(&desired);
+    if webhooks.iter().all(is_current) {
         return Ok(());
     }
     // List every webhook, because server-side apply removes `caBundle` from those that are omitted.
     let webhooks: Vec<_> = webhooks
         .iter()
-        .map(|webhook| json!({"name": webhook.name, "clientConfig": {"caBundle": wanted}}))
+        .map(|webhook| json!({"name": webhook.name, "clientConfig": {"caBundle": desired}}))
         .collect();
     let patch = json!({
         "apiVersion": "admissionregistration.k8s.io/v1",
@@ -133,25 +148,30 @@ async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), E
         "metadata": { "name": name },
         "webhooks": webhooks,
     });
-    let parameters = PatchParams::apply(MANAGER).force();
+    let parameters = PatchParams::apply(FIELD_MANAGER).force();
     api.patch(name, &parameters, &Patch::Apply(&patch))
         .await
-        .doing(|| format!("set caBundle of MutatingWebhookConfiguration {name}"))?;
+        .api_context(|| format!("set caBundle of MutatingWebhookConfiguration {name}"))?;
     tracing::info!(name, "updated the CA bundle of the webhook configuration");
     Ok(())
 }
 
 /// Returns the address and port of the enrolment endpoint, or `None` if its Service does not exist
 /// yet.
-async fn endpoint(context: &Context) -> Result<Option<String>, Error> {
-    let own = &context.arguments.namespace;
-    let service =
-        kube_requests::read(&context.client, "Service", own, names::ENROLMENT_SERVICE).await?;
-    Ok(service.as_ref().and_then(address))
+async fn enrolment_endpoint(context: &Context) -> Result<Option<String>, Error> {
+    let operator_namespace = &context.arguments.namespace;
+    let service = kube_requests::read(
+        &context.client,
+        "Service",
+        operator_namespace,
+        names::ENROLMENT_SERVICE,
+    )
+    .await?;
+    Ok(service.as_ref().and_then(service_address))
 }
 
 /// Returns the cluster IP and first port of a Service.
-fn address(service: &Service) -> Option<String> {
+fn service_address(service: &Service) -> Option<String> {
     let spec = service.spec.as_ref()?;
     let address: std::net::IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
     let port = u16::try_from(spec.ports.as_ref()?.first()?.port).ok()?;
@@ -159,17 +179,17 @@ fn address(service: &Service) -> Option<String> {
 }
 
 /// Applies the ConfigMap that pods in `namespace` use to find and verify the enrolment endpoint.
-async fn announce(
+async fn apply_enrolment_config_map(
     context: &Context,
     applier: &Applier,
-    authority: &str,
+    ca_bundle: &str,
     endpoint: &str,
     namespace: String,
 ) -> Result<(), Error> {
-    let own = &context.arguments.namespace;
-    let server_name = names::service_host(names::ENROLMENT_SERVICE, own);
+    let operator_namespace = &context.arguments.namespace;
+    let server_name = names::service_host(names::ENROLMENT_SERVICE, operator_namespace);
     let data = BTreeMap::from([
-        (pod::TRUST_FILE.to_owned(), authority.to_owned()),
+        (pod::TRUST_FILE.to_owned(), ca_bundle.to_owned()),
         (pod::ENDPOINT_FILE.to_owned(), endpoint.to_owned()),
         (pod::SERVER_NAME_FILE.to_owned(), server_name),
     ]);
@@ -179,27 +199,27 @@ async fn announce(
     };
     object.metadata.namespace = Some(namespace);
     object.metadata.name = Some(pod::ENROLMENT_CONFIG_MAP.to_owned());
-    object.metadata.labels = Some(labels::of_operator());
-    let watched = &context.stores.owned.config_maps;
+    object.metadata.labels = Some(labels::for_operator());
+    let watched = &context.cache.owned.config_maps;
     applier.ensure_watched(&object, watched).await
 }
 
 /// Returns the namespaces with injection, plus the namespace of the node agents if they are
 /// enabled.
-pub(crate) fn injected(context: &Context) -> Vec<String> {
+pub(crate) fn enrolment_namespaces(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
     let agents = (arguments.node_agents == Switch::Enabled).then(|| arguments.namespace.clone());
-    let mut namespaces = with_label(context);
+    let mut namespaces = injection_namespaces(context);
     namespaces.extend(agents);
     namespaces
 }
 
-fn with_label(context: &Context) -> Vec<String> {
-    let Some(namespaces) = &context.stores.namespaces else {
+fn injection_namespaces(context: &Context) -> Vec<String> {
+    let Some(namespaces) = &context.cache.namespaces else {
         // The operator cannot read namespace labels, so use every watched namespace that has been
         // listed.
         let mut watched = context.arguments.watch_namespaces.clone();
-        watched.retain(|namespace| context.stores.knows(namespace));
+        watched.retain(|namespace| context.cache.is_namespace_synced(namespace));
         return watched;
     };
     let mut all = namespaces.all();
@@ -225,13 +245,13 @@ mod tests {
 
     /// Simulates an API server whose only object is the enrolment Service. It rejects patches in
     /// the namespace `full` and all requests in the namespace `gone`.
-    async fn answer(method: Method, uri: Uri) -> (StatusCode, Json<Value>) {
+    async fn handle_request(method: Method, uri: Uri) -> (StatusCode, Json<Value>) {
         let path = uri.path();
-        let refused = path.contains("/namespaces/gone/")
+        let forbidden = path.contains("/namespaces/gone/")
             || (method == Method::PATCH && path.contains("/namespaces/full/"));
-        if refused {
-            let refusal = json!({ "status": "Failure", "code": 403, "message": "forbidden" });
-            return (StatusCode::FORBIDDEN, Json(refusal));
+        if forbidden {
+            let rejection = json!({ "status": "Failure", "code": 403, "message": "forbidden" });
+            return (StatusCode::FORBIDDEN, Json(rejection));
         }
         if method == Method::PATCH {
             return (StatusCode::OK, Json(json!({ "metadata": {} })));
@@ -259,8 +279,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_namespace_that_refuses_the_announcement_keeps_it_from_no_other() {
-        let router: Router = Router::new().fallback(answer);
+    async fn failure_in_one_namespace_does_not_block_others() {
+        let router: Router = Router::new().fallback(handle_request);
         let client = Client::new(router, "default");
         let line = "operator --webhook disabled --watch-namespace full,gone,roomy";
         let arguments = Arguments::parse_from(line.split(' '));
@@ -273,27 +293,27 @@ mod tests {
             metrics.clone(),
             &mut tasks,
         );
-        tokio::time::timeout(Duration::from_secs(30), context.stores.ready())
+        tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
             .await
             .expect("listed");
-        assert!(awaits_namespaces(&context));
+        assert!(has_unsynced_namespaces(&context));
         let applier = Applier::new(client, metrics.clone());
-        let errors = tell(&context, &applier, "an authority").await;
-        let words: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(words.len(), 1, "{words:?}");
-        assert!(words[0].contains("full/"), "{words:?}");
+        let errors = publish(&context, &applier, "an authority").await;
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert_eq!(messages.len(), 1, "{messages:?}");
+        assert!(messages[0].contains("full/"), "{messages:?}");
         let kind = crate::metrics::KindLabel { kind: "ConfigMap" };
         assert_eq!(metrics.applies.get_or_create(&kind).get(), 1);
     }
 
     #[test]
-    fn namespaces_that_refuse_or_are_not_known_yet_make_no_other_wait_longer() {
-        let back_off = BackOff::default();
+    fn failing_or_unsynced_namespaces_do_not_delay_others() {
+        let backoff = Backoff::default();
         for _ in 0..50 {
-            assert!(pause(&back_off, false, false) <= PERIOD);
+            assert!(next_delay(&backoff, false, false) <= RESYNC_INTERVAL);
         }
-        assert!(pause(&back_off, false, true) <= SOON);
-        assert_eq!(pause(&back_off, true, true), SOON);
-        assert_eq!(pause(&back_off, true, false), PERIOD);
+        assert!(next_delay(&backoff, false, true) <= PENDING_POLL_INTERVAL);
+        assert_eq!(next_delay(&backoff, true, true), PENDING_POLL_INTERVAL);
+        assert_eq!(next_delay(&backoff, true, false), RESYNC_INTERVAL);
     }
 }

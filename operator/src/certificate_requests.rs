@@ -21,40 +21,43 @@ use k8s_openapi::api::certificates::v1::{
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::conditions::time_from_millis;
-use operator_core::group_member::certificate::{Facts, Refusal, Wanted, judge};
+use operator_core::group_member::certificate::{
+    CertificateSubject, CsrDenial, CsrInputs, authorize,
+};
 use runtime::lock;
 use serde_json::json;
 
-use crate::ca::{AuthorityError, MemberCertificate, requested_name};
+use crate::ca::{CaError, MemberCertificate, requested_name};
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
-use crate::kube_requests::Namespaced;
+use crate::error::{ApiContext as _, Error};
+use crate::kube_requests::NamespacedResource;
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
 
 /// Delay before retrying a CSR whose processing failed.
-const RETRY: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Handles CSRs while this replica is the leader. Calls `on_issued` with the namespace and name of
 /// each GroupMember that received a certificate, so that its status can be updated.
-pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
-    let requests = &context.stores.certificate_requests;
-    let mut touched = requests.touched();
+pub async fn run_signer(context: Context, on_issued: impl Fn(&str, &str)) {
+    let requests = &context.cache.certificate_requests;
+    let mut watch_events = requests.subscribe();
     // Track handled CSRs, because the watch cache may still show them as pending.
-    let mut answered: HashSet<String> = HashSet::new();
+    let mut handled: HashSet<String> = HashSet::new();
     loop {
         let all = requests.all();
-        let known: HashSet<String> = all.iter().filter_map(|request| request.uid()).collect();
-        answered.retain(|uid| known.contains(uid));
+        let existing_uids: HashSet<String> =
+            all.iter().filter_map(|request| request.uid()).collect();
+        handled.retain(|uid| existing_uids.contains(uid));
         let mut failed = false;
-        for request in all.iter().filter(|request| is_open(request)) {
+        for request in all.iter().filter(|request| is_pending(request)) {
             let uid = request.uid().unwrap_or_default();
-            if answered.contains(&uid) {
+            if handled.contains(&uid) {
                 continue;
             }
-            match answer(&context, request, &certified).await {
+            match handle_csr(&context, request, &on_issued).await {
                 Ok(()) => {
-                    answered.insert(uid);
+                    handled.insert(uid);
                 }
                 Err(error) => {
                     failed = true;
@@ -65,82 +68,88 @@ pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
         }
         tokio::select! {
             // Rescan all CSRs after any watch event, including a lagged receiver.
-            _ = touched.recv() => {}
-            () = tokio::time::sleep(RETRY), if failed => {}
+            _ = watch_events.recv() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if failed => {}
         }
     }
 }
 
-fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
+fn has_condition(request: &CertificateSigningRequest, kind: &str) -> bool {
     let conditions = request.status.iter().flat_map(|status| &status.conditions);
     let mut conditions = conditions.flatten();
     conditions.any(|condition| condition.type_ == kind)
 }
 
 /// Returns whether the CSR has not been issued, denied or marked as failed yet.
-fn is_open(request: &CertificateSigningRequest) -> bool {
+fn is_pending(request: &CertificateSigningRequest) -> bool {
     let status = request.status.as_ref();
     let issued = status.is_some_and(|status| status.certificate.is_some());
-    !issued && !has(request, "Denied") && !has(request, "Failed")
+    !issued && !has_condition(request, "Denied") && !has_condition(request, "Failed")
 }
 
-async fn answer(
+async fn handle_csr(
     context: &Context,
     request: &Arc<CertificateSigningRequest>,
-    certified: &impl Fn(&str, &str),
+    on_issued: &impl Fn(&str, &str),
 ) -> Result<(), Error> {
-    let reply = |member| Reply {
+    let reply = |member| CsrResponder {
         context,
         request,
         member,
     };
     let pem = String::from_utf8_lossy(&request.spec.request.0);
-    let wanted = requested_name(&pem)
-        .map_err(|error| Refusal::new("InvalidRequest", error.to_string()))
-        .and_then(|name| Wanted::of(&name));
-    let wanted = match wanted {
-        Ok(wanted) => wanted,
-        Err(refusal) => return reply(None).refuse(&refusal).await,
+    let requested = requested_name(&pem)
+        .map_err(|error| CsrDenial::new("InvalidRequest", error.to_string()))
+        .and_then(|name| CertificateSubject::from_identity(&name));
+    let requested = match requested {
+        Ok(requested) => requested,
+        Err(rejection) => return reply(None).reject(&rejection).await,
     };
     let scopes = &context.arguments.watch_namespaces;
-    if !scopes.is_empty() && !scopes.contains(&wanted.namespace) {
+    if !scopes.is_empty() && !scopes.contains(&requested.namespace) {
         // This operator does not watch the namespace, so leave the CSR to another installation.
         return Ok(());
     }
-    let member: Option<GroupMember> = now(context, &wanted.namespace, &wanted.member).await?;
+    let member: Option<GroupMember> =
+        fetch_live(context, &requested.namespace, &requested.member).await?;
     let group: Option<GetVpnGroup> = match &member {
-        Some(member) => now(context, &wanted.namespace, &member.spec.group_ref.name).await?,
+        Some(member) => {
+            fetch_live(context, &requested.namespace, &member.spec.group_ref.name).await?
+        }
         None => None,
     };
-    let pod = context.stores.pods.get(&wanted.namespace, &wanted.member);
-    let verdict = judge(
-        &wanted,
-        &Facts {
+    let pod = context
+        .cache
+        .pods
+        .get(&requested.namespace, &requested.member);
+    let verdict = authorize(
+        &requested,
+        &CsrInputs {
             user: request.spec.username.as_deref().unwrap_or_default(),
-            allowed: allowed(context, request, &wanted).await?,
+            allowed: is_authorized(context, request, &requested).await?,
             usages: request.spec.usages.as_deref().unwrap_or_default(),
             member: member.as_ref(),
             group: group.as_ref(),
-            pod_has_name: pod.is_some(),
+            name_used_by_pod: pod.is_some(),
         },
     );
     let reply = reply(member.as_ref());
     let group = match verdict {
         Ok(group) => group,
-        Err(refusal) => return reply.refuse(&refusal).await,
+        Err(rejection) => return reply.reject(&rejection).await,
     };
-    let identity = wanted.identity();
-    let authorities = &context.authorities;
-    match authorities.sign_member(group, &pem, &identity).await {
+    let identity = requested.identity();
+    let ca_store = &context.ca_store;
+    match ca_store.sign_member(group, &pem, &identity).await {
         Ok(issued) => {
             // Reserve the identity for the gateway, so that a pod with the same name cannot enrol.
-            lock(&context.gateways).extend(member.as_ref().and_then(ResourceExt::uid));
-            certified(&wanted.namespace, &wanted.member);
+            lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));
+            on_issued(&requested.namespace, &requested.member);
             reply.issue(&identity, &issued).await
         }
-        Err(AuthorityError::Issue(error)) => {
-            let refusal = Refusal::new("InvalidRequest", error.to_string());
-            reply.refuse(&refusal).await
+        Err(CaError::Issue(error)) => {
+            let rejection = CsrDenial::new("InvalidRequest", error.to_string());
+            reply.reject(&rejection).await
         }
         Err(error) => Err(error.into()),
     }
@@ -148,7 +157,7 @@ async fn answer(
 
 /// Fetches an object from the API server, ignoring it if it is being deleted. The watch cache may
 /// not have an object that was created just before the CSR.
-async fn now<K: Namespaced>(
+async fn fetch_live<K: NamespacedResource>(
     context: &Context,
     namespace: &str,
     name: &str,
@@ -158,17 +167,17 @@ async fn now<K: Namespaced>(
     let list = api
         .list(&parameters)
         .await
-        .doing(|| format!("read {} {namespace}/{name}", K::kind(&())))?;
+        .api_context(|| format!("read {} {namespace}/{name}", K::kind(&())))?;
     let mut found = list.items.into_iter();
     Ok(found.find(|object| object.meta().deletion_timestamp.is_none()))
 }
 
 /// Returns whether RBAC allows the user who created the CSR to obtain certificates for the
 /// GroupMember.
-async fn allowed(
+async fn is_authorized(
     context: &Context,
     request: &CertificateSigningRequest,
-    wanted: &Wanted,
+    requested: &CertificateSubject,
 ) -> Result<bool, Error> {
     let spec = &request.spec;
     let review = SubjectAccessReview {
@@ -182,8 +191,8 @@ async fn allowed(
                 group: Some(crds::GROUP.to_owned()),
                 resource: Some(RESOURCE.to_owned()),
                 subresource: Some(SUBRESOURCE.to_owned()),
-                namespace: Some(wanted.namespace.clone()),
-                name: Some(wanted.member.clone()),
+                namespace: Some(requested.namespace.clone()),
+                name: Some(requested.member.clone()),
                 ..ResourceAttributes::default()
             }),
             ..SubjectAccessReviewSpec::default()
@@ -191,53 +200,56 @@ async fn allowed(
         ..SubjectAccessReview::default()
     };
     let reviews: Api<SubjectAccessReview> = Api::all(context.client.clone());
-    let answer = reviews
+    let response = reviews
         .create(&PostParams::default(), &review)
         .await
-        .doing(|| "create a SubjectAccessReview for a certificate request".to_owned())?;
-    Ok(answer.status.is_some_and(|status| status.allowed))
+        .api_context(|| "create a SubjectAccessReview for a certificate request".to_owned())?;
+    Ok(response.status.is_some_and(|status| status.allowed))
 }
 
 /// Writes the decision on one CSR.
-struct Reply<'a> {
+struct CsrResponder<'a> {
     context: &'a Context,
     request: &'a CertificateSigningRequest,
     /// The GroupMember that the CSR is for, if it exists.
     member: Option<&'a GroupMember>,
 }
 
-impl Reply<'_> {
+impl CsrResponder<'_> {
     async fn issue(&self, identity: &str, issued: &MemberCertificate) -> Result<(), Error> {
         let message = format!(
             "`{identity}` is certified until {}; renew the certificate after {}",
-            after(issued.valid_seconds),
-            after(issued.renew_after_seconds)
+            timestamp_after(issued.valid_seconds),
+            timestamp_after(issued.renew_after_seconds)
         );
-        if !has(self.request, "Approved") {
-            self.conclude("Approved", "MayBeMember", &message).await?;
+        if !has_condition(self.request, "Approved") {
+            self.add_condition("Approved", "MayBeMember", &message)
+                .await?;
         }
-        let certificate = ByteString([issued.chain.as_bytes(), issued.trust.as_bytes()].concat());
+        let certificate =
+            ByteString([issued.chain.as_bytes(), issued.ca_bundle.as_bytes()].concat());
         let patch = Patch::Merge(json!({ "status": { "certificate": certificate } }));
         let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
         let (name, parameters) = (self.request.name_any(), PatchParams::default());
         let written = requests.patch_status(&name, &parameters, &patch).await;
-        written.doing(|| format!("update certificate request {name}"))?;
-        self.tell(None, &message).await;
+        written.api_context(|| format!("update certificate request {name}"))?;
+        self.record_decision(None, &message).await;
         Ok(())
     }
 
-    async fn refuse(&self, refusal: &Refusal) -> Result<(), Error> {
+    async fn reject(&self, rejection: &CsrDenial) -> Result<(), Error> {
         // An approved CSR can no longer be denied, so mark it as failed instead.
-        let approved = has(self.request, "Approved");
+        let approved = has_condition(self.request, "Approved");
         let verdict = if approved { "Failed" } else { "Denied" };
-        self.conclude(verdict, refusal.reason, &refusal.message)
+        self.add_condition(verdict, rejection.reason, &rejection.message)
             .await?;
-        self.tell(Some(refusal.reason), &refusal.message).await;
+        self.record_decision(Some(rejection.reason), &rejection.message)
+            .await;
         Ok(())
     }
 
     /// Adds a condition to the CSR. Fails with a conflict if the CSR changed since it was read.
-    async fn conclude(&self, kind: &str, reason: &str, message: &str) -> Result<(), Error> {
+    async fn add_condition(&self, kind: &str, reason: &str, message: &str) -> Result<(), Error> {
         let request = self.request;
         let status = request.status.clone().unwrap_or_default();
         let mut conditions = status.conditions.unwrap_or_default();
@@ -259,36 +271,39 @@ impl Reply<'_> {
         } else {
             requests.patch_approval(&name, &parameters, &patch).await
         };
-        written.doing(|| format!("update certificate request {name}"))?;
+        written.api_context(|| format!("update certificate request {name}"))?;
         Ok(())
     }
 
     /// Records the decision in the metrics, the log and an Event. `rejection_reason` is `None` if a
     /// certificate was issued.
-    async fn tell(&self, refused: Option<&'static str>, message: &str) {
+    async fn record_decision(&self, rejection_reason: Option<&'static str>, message: &str) {
         let (context, request) = (self.context, self.request);
         let label = EnrolmentLabel {
             request: "certificate",
-            outcome: refused.unwrap_or("Accepted"),
+            outcome: rejection_reason.unwrap_or("Accepted"),
         };
         context.metrics.enrolments.get_or_create(&label).inc();
         let user = request.spec.username.as_deref().unwrap_or_default();
         let request = request.name_any();
-        let told = match refused {
+        let event = match rejection_reason {
             Some(_) => &messages::CERTIFICATE_REFUSED,
             None => &messages::CERTIFICATE_ISSUED,
         };
         let reason = label.outcome;
-        runtime::tell!(told, request, user, reason, note = message);
+        runtime::log_event!(event, request, user, reason, note = message);
         if let Some(member) = self.member {
             let note = format!("`{user}`: {message}");
-            context.events.publish(member, told, "Certify", &note).await;
+            context
+                .events
+                .publish(member, event, "Certify", &note)
+                .await;
         }
     }
 }
 
 /// Formats the time `seconds` from now as a Kubernetes timestamp.
-fn after(seconds: u64) -> String {
+fn timestamp_after(seconds: u64) -> String {
     let now = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
     let time = time_from_millis(now.saturating_add(seconds.saturating_mul(1000)));
     time.map(|time| time.0.to_string()).unwrap_or_default()

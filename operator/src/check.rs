@@ -11,7 +11,7 @@ use kube::{Api, Client};
 use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{names, rbac};
 use runtime::pem;
-use runtime::standard_output::answer;
+use runtime::standard_output::print_output;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -20,12 +20,12 @@ use crate::cli::{Arguments, Switch};
 
 /// Timeout of one check, including retries. A fresh installation may need several seconds to become
 /// ready.
-const PATIENCE: Duration = Duration::from_secs(20);
-const RETRY: Duration = Duration::from_millis(500);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Ports of the webhook and enrolment Services. They must match the Helm chart.
 const WEBHOOK_PORT: u16 = 443;
 const ENROLMENT_PORT: u16 = 10251;
-const API: &str = "getvpn.dev/v1alpha1";
+const API_VERSION: &str = "getvpn.dev/v1alpha1";
 
 /// Checks each component installed in the operator's namespace and prints one result line per
 /// check. Fails if a component is missing or does not respond within 20 seconds.
@@ -35,25 +35,30 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
         namespace: &arguments.namespace,
     };
     let mut failed = 0_u32;
-    let mut report = |what: &str, outcome: anyhow::Result<()>| match outcome {
-        Ok(()) => answer(format_args!("ok      {what}\n")),
+    let mut report = |description: &str, outcome: anyhow::Result<()>| match outcome {
+        Ok(()) => print_output(format_args!("ok      {description}\n")),
         Err(error) => {
             failed = failed.saturating_add(1);
-            answer(format_args!("FAILED  {what}: {error:#}\n"))
+            print_output(format_args!("FAILED  {description}: {error:#}\n"))
         }
     };
-    let resources = again(|| installation.resources()).await;
+    let resources = retry_until_timeout(|| installation.check_crds()).await;
     report("the API server serves the three resources", resources)?;
     if arguments.webhook == Switch::Enabled {
-        let known = again(|| installation.webhook_is_trusted()).await;
-        report("the API server trusts the webhook", known)?;
-        let answers = again(|| installation.answers(names::WEBHOOK_SERVICE, WEBHOOK_PORT)).await;
-        report("the webhook answers", answers)?;
+        let trusted = retry_until_timeout(|| installation.check_webhook_ca_bundle()).await;
+        report("the API server trusts the webhook", trusted)?;
+        let reachable = retry_until_timeout(|| {
+            installation.check_tls_endpoint(names::WEBHOOK_SERVICE, WEBHOOK_PORT)
+        })
+        .await;
+        report("the webhook answers", reachable)?;
     }
     if arguments.enrolment == Switch::Enabled {
-        let answers =
-            again(|| installation.answers(names::ENROLMENT_SERVICE, ENROLMENT_PORT)).await;
-        report("the enrolment endpoint answers", answers)?;
+        let reachable = retry_until_timeout(|| {
+            installation.check_tls_endpoint(names::ENROLMENT_SERVICE, ENROLMENT_PORT)
+        })
+        .await;
+        report("the enrolment endpoint answers", reachable)?;
     }
     if failed > 0 {
         bail!("{failed} installation checks failed");
@@ -62,16 +67,18 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 /// Retries `check` until it succeeds or `CHECK_TIMEOUT` expires.
-async fn again<F: Future<Output = anyhow::Result<()>>>(ask: impl Fn() -> F) -> anyhow::Result<()> {
-    let mut last = String::from("timed out without a response");
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn retry_until_timeout<F: Future<Output = anyhow::Result<()>>>(
+    check: impl Fn() -> F,
+) -> anyhow::Result<()> {
+    let mut last_error = String::from("timed out without a response");
+    let deadline = runtime::clock::now() + CHECK_TIMEOUT;
     loop {
-        match tokio::time::timeout_at(deadline.into(), ask()).await {
+        match tokio::time::timeout_at(deadline.into(), check()).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => last = format!("{error:#}"),
-            Err(_) => bail!("{last}"),
+            Ok(Err(error)) => last_error = format!("{error:#}"),
+            Err(_) => bail!("{last_error}"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -81,22 +88,26 @@ struct Installation<'a> {
 }
 
 impl Installation<'_> {
-    async fn resources(&self) -> anyhow::Result<()> {
+    async fn check_crds(&self) -> anyhow::Result<()> {
         let served = self
             .client
-            .list_api_group_resources(API)
+            .list_api_group_resources(API_VERSION)
             .await
-            .with_context(|| format!("{API} is not served; install the chart `getvpn-crds`"))?;
-        for wanted in ["getvpngroups", "securityassociations", "groupmembers"] {
-            if !served.resources.iter().any(|it| it.name == wanted) {
-                bail!("{API} has no `{wanted}`; install the chart `getvpn-crds` of this version");
+            .with_context(|| {
+                format!("{API_VERSION} is not served; install the chart `getvpn-crds`")
+            })?;
+        for plural in ["getvpngroups", "securityassociations", "groupmembers"] {
+            if !served.resources.iter().any(|it| it.name == plural) {
+                bail!(
+                    "{API_VERSION} has no `{plural}`; install the chart `getvpn-crds` of this version"
+                );
             }
         }
         Ok(())
     }
 
     /// Reads the CA bundle of the operator's endpoints, in PEM.
-    async fn authority(&self) -> anyhow::Result<Vec<u8>> {
+    async fn read_ca_bundle(&self) -> anyhow::Result<Vec<u8>> {
         let name = rbac::SERVING_SECRET;
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
         let secret = secrets.get(name).await.with_context(|| {
@@ -110,8 +121,8 @@ impl Installation<'_> {
         Ok(certificate.with_context(missing)?.0)
     }
 
-    async fn webhook_is_trusted(&self) -> anyhow::Result<()> {
-        let authority = self.authority().await?;
+    async fn check_webhook_ca_bundle(&self) -> anyhow::Result<()> {
+        let ca_bundle = self.read_ca_bundle().await?;
         let api: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
         for name in WEBHOOK_CONFIGURATIONS {
             let found = api
@@ -120,7 +131,7 @@ impl Installation<'_> {
                 .with_context(|| format!("cannot read MutatingWebhookConfiguration {name}"))?;
             for webhook in found.webhooks.unwrap_or_default() {
                 let bundle = webhook.client_config.ca_bundle;
-                if bundle.is_none_or(|bundle| bundle.0 != authority) {
+                if bundle.is_none_or(|bundle| bundle.0 != ca_bundle) {
                     bail!(
                         "`caBundle` of {} in {name} does not match the operator's CA; is the operator running?",
                         webhook.name
@@ -133,10 +144,10 @@ impl Installation<'_> {
 
     /// Checks that the Service accepts a TLS connection and presents a certificate from the
     /// operator's CA.
-    async fn answers(&self, service: &str, port: u16) -> anyhow::Result<()> {
+    async fn check_tls_endpoint(&self, service: &str, port: u16) -> anyhow::Result<()> {
         let host = names::service_host(service, self.namespace);
-        let trusted = pem::certificates(&self.authority().await?, "ca.crt")?;
-        let config = runtime::tls::client_trusting(trusted)?.with_no_client_auth();
+        let trusted = pem::certificates(&self.read_ca_bundle().await?, "ca.crt")?;
+        let config = runtime::tls::client_builder(trusted)?.with_no_client_auth();
         let address = format!("{host}:{port}");
         let stream = TcpStream::connect(&address)
             .await

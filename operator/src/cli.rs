@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use operator_core::injection::TunDevice;
-use operator_core::key_server::admission::Admission;
+use operator_core::key_server::admission::KeyServerRestrictions;
 use operator_core::traces::Collector;
 use runtime::logging::LogArguments;
 
@@ -141,21 +141,21 @@ pub struct Arguments {
 
 impl Arguments {
     /// Returns the trace collector for key servers and sidecars, if one is configured.
-    pub fn collector(&self) -> Option<Collector> {
-        let authorities = self.traces_authorities.clone();
+    pub fn trace_collector(&self) -> Option<Collector> {
+        let ca_config_map = self.traces_authorities.clone();
         Some(Collector {
             endpoint: self.log.collector()?.to_owned(),
-            authorities: authorities.filter(|name| !name.is_empty()),
+            ca_config_map: ca_config_map.filter(|name| !name.is_empty()),
         })
     }
 
     /// Returns the admission policy for groups. `is_new_installation` is true if the operator was
     /// first installed with a version that restricts groups.
-    pub fn admission(&self, is_new: bool) -> Admission {
-        Admission {
+    pub fn admission(&self, is_new_installation: bool) -> KeyServerRestrictions {
+        KeyServerRestrictions {
             images: self.admitted_images.clone(),
             is_restricted: match self.restrict_groups {
-                Restriction::Auto => is_new,
+                Restriction::Auto => is_new_installation,
                 Restriction::Enabled => true,
                 Restriction::Disabled => false,
             },
@@ -201,38 +201,38 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn the_tun_device_comes_from_one_of_three_places() {
-        let of = |source: &str| {
+    fn parses_tun_device_sources() {
+        let parse = |source: &str| {
             Arguments::try_parse_from(["operator", "--tun-device", source])
                 .map(|arguments| arguments.tun_device)
         };
-        assert_eq!(of("HostPath").ok(), Some(TunDevice::HostPath));
-        assert_eq!(of("Runtime").ok(), Some(TunDevice::Runtime));
+        assert_eq!(parse("HostPath").ok(), Some(TunDevice::HostPath));
+        assert_eq!(parse("Runtime").ok(), Some(TunDevice::Runtime));
         assert_eq!(
-            of("example.com/tun").ok(),
+            parse("example.com/tun").ok(),
             Some(TunDevice::Resource("example.com/tun".to_owned()))
         );
-        let refused = of("hostpath").expect_err("no such source").to_string();
-        assert!(refused.contains("example.com/tun"), "{refused}");
+        let error = parse("hostpath").expect_err("no such source").to_string();
+        assert!(error.contains("example.com/tun"), "{error}");
     }
 
     #[test]
-    fn groups_are_restricted_in_new_installations_unless_it_is_said() {
-        let restricted = |word: &str, is_new| {
-            let arguments = Arguments::parse_from(["operator", "--restrict-groups", word]);
-            arguments.admission(is_new).is_restricted
+    fn restrict_groups_auto_applies_only_to_new_installations() {
+        let restricted = |value: &str, is_new_installation| {
+            let arguments = Arguments::parse_from(["operator", "--restrict-groups", value]);
+            arguments.admission(is_new_installation).is_restricted
         };
         assert!(restricted("auto", true) && !restricted("auto", false));
         assert!(restricted("enabled", false) && !restricted("disabled", true));
     }
 
     #[test]
-    fn several_namespaces_can_be_named() {
+    fn accepts_multiple_watch_namespaces() {
         let arguments = Arguments::parse_from([
             "operator",
             "--watch-namespace",

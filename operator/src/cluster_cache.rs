@@ -13,65 +13,65 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
 use operator_core::group_member::pods::addresses;
 use operator_core::labels;
-use operator_core::lists::distinct;
+use operator_core::lists::sorted_unique;
 use tokio::task::JoinSet;
 
 use crate::cli::Arguments;
-use crate::watch_store::{self, Key, Objects};
+use crate::watch_store::{self, IndexKey, WatchStore};
 
 /// The operator's view of the cluster: one watch store per resource kind.
 #[derive(Clone)]
-pub struct Stores {
-    pub groups: Objects<GetVpnGroup>,
-    pub associations: Objects<SecurityAssociation>,
-    pub members: Objects<GroupMember>,
+pub struct ClusterCache {
+    pub groups: WatchStore<GetVpnGroup>,
+    pub associations: WatchStore<SecurityAssociation>,
+    pub members: WatchStore<GroupMember>,
     /// Only the pods with the label [`labels::ROLE`], such as key servers and members.
-    pub pods: Objects<Pod>,
+    pub pods: WatchStore<Pod>,
     /// The StatefulSets of key servers.
-    pub sets: Objects<StatefulSet>,
-    pub owned: Owned,
+    pub stateful_sets: WatchStore<StatefulSet>,
+    pub owned: OwnedObjects,
     /// All Services, because members translate Service addresses themselves.
-    pub services: Objects<Service>,
-    pub slices: Objects<EndpointSlice>,
+    pub services: WatchStore<Service>,
+    pub endpoint_slices: WatchStore<EndpointSlice>,
     /// All NetworkPolicies, which members enforce on the traffic inside ESP.
-    pub network_policies: Objects<NetworkPolicy>,
+    pub network_policies: WatchStore<NetworkPolicy>,
     /// All Nodes, used to determine the source addresses of kubelet probes.
-    pub nodes: Objects<Node>,
+    pub nodes: WatchStore<Node>,
     /// CSRs for members outside of pods. Readiness does not wait for this watch, because nothing
     /// else depends on it.
-    pub certificate_requests: Objects<CertificateSigningRequest>,
+    pub certificate_requests: WatchStore<CertificateSigningRequest>,
     /// Namespace metadata; `None` if the operator is limited to specific namespaces and therefore
     /// cannot read Namespaces.
-    pub namespaces: Option<Objects<PartialObjectMeta<Namespace>>>,
+    pub namespaces: Option<WatchStore<PartialObjectMeta<Namespace>>>,
 }
 
 /// Metadata of the objects that the operator applies, used to detect changes by other clients.
 #[derive(Clone)]
-pub struct Owned {
+pub struct OwnedObjects {
     /// The key server ConfigMaps and the enrolment ConfigMaps.
-    pub config_maps: Objects<PartialObjectMeta<ConfigMap>>,
-    pub services: Objects<PartialObjectMeta<Service>>,
-    pub service_accounts: Objects<PartialObjectMeta<ServiceAccount>>,
-    pub disruption_budgets: Objects<PartialObjectMeta<PodDisruptionBudget>>,
-    pub network_policies: Objects<PartialObjectMeta<NetworkPolicy>>,
+    pub config_maps: WatchStore<PartialObjectMeta<ConfigMap>>,
+    pub services: WatchStore<PartialObjectMeta<Service>>,
+    pub service_accounts: WatchStore<PartialObjectMeta<ServiceAccount>>,
+    pub disruption_budgets: WatchStore<PartialObjectMeta<PodDisruptionBudget>>,
+    pub network_policies: WatchStore<PartialObjectMeta<NetworkPolicy>>,
 }
 
-impl Stores {
+impl ClusterCache {
     pub(crate) fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> Self {
-        let scopes = scopes(arguments);
+        let scopes = watch_scopes(arguments);
         let all = watcher::Config::default();
         let managed = watcher::Config::default()
             .labels(&format!("app.kubernetes.io/managed-by={}", labels::MANAGER));
-        let ours = watcher::Config::default().labels(labels::ROLE);
-        let signed_by_us =
+        let with_role = watcher::Config::default().labels(labels::ROLE);
+        let for_signer =
             watcher::Config::default().fields(&format!("spec.signerName={}", signer::SIGNER));
         Self {
             groups: watch_store::watch(client, &scopes, &all, tasks),
             associations: watch_store::watch(client, &scopes, &all, tasks),
             members: watch_store::watch(client, &scopes, &all, tasks),
-            pods: watch_store::watch_indexed(client, &scopes, &ours, pod_keys, tasks),
-            sets: watch_store::watch(client, &scopes, &managed, tasks),
-            owned: Owned {
+            pods: watch_store::watch_indexed(client, &scopes, &with_role, pod_index_keys, tasks),
+            stateful_sets: watch_store::watch(client, &scopes, &managed, tasks),
+            owned: OwnedObjects {
                 config_maps: watch_store::watch(client, &scopes, &managed, tasks),
                 services: watch_store::watch(client, &scopes, &managed, tasks),
                 service_accounts: watch_store::watch(client, &scopes, &managed, tasks),
@@ -79,69 +79,69 @@ impl Stores {
                 network_policies: watch_store::watch(client, &scopes, &managed, tasks),
             },
             services: watch_store::watch(client, &scopes, &all, tasks),
-            slices: watch_store::watch(client, &scopes, &all, tasks),
+            endpoint_slices: watch_store::watch(client, &scopes, &all, tasks),
             network_policies: watch_store::watch(client, &scopes, &all, tasks),
-            nodes: watch_store::watch_global(client, &all, tasks),
-            certificate_requests: watch_store::watch_global(client, &signed_by_us, tasks),
+            nodes: watch_store::watch_cluster_scoped(client, &all, tasks),
+            certificate_requests: watch_store::watch_cluster_scoped(client, &for_signer, tasks),
             namespaces: arguments
                 .watch_namespaces
                 .is_empty()
-                .then(|| watch_store::watch_global(client, &all, tasks)),
+                .then(|| watch_store::watch_cluster_scoped(client, &all, tasks)),
         }
     }
 
     /// Returns whether all kinds were listed successfully in `namespace`. If not, an object that is
     /// missing from the cache may still exist.
-    pub fn knows(&self, namespace: &str) -> bool {
-        self.groups.knows(namespace)
-            && self.associations.knows(namespace)
-            && self.members.knows(namespace)
-            && self.pods.knows(namespace)
-            && self.sets.knows(namespace)
-            && self.services.knows(namespace)
-            && self.slices.knows(namespace)
-            && self.network_policies.knows(namespace)
-            && self.owned.config_maps.knows(namespace)
-            && self.owned.services.knows(namespace)
-            && self.owned.service_accounts.knows(namespace)
-            && self.owned.disruption_budgets.knows(namespace)
-            && self.owned.network_policies.knows(namespace)
+    pub fn is_namespace_synced(&self, namespace: &str) -> bool {
+        self.groups.is_namespace_synced(namespace)
+            && self.associations.is_namespace_synced(namespace)
+            && self.members.is_namespace_synced(namespace)
+            && self.pods.is_namespace_synced(namespace)
+            && self.stateful_sets.is_namespace_synced(namespace)
+            && self.services.is_namespace_synced(namespace)
+            && self.endpoint_slices.is_namespace_synced(namespace)
+            && self.network_policies.is_namespace_synced(namespace)
+            && self.owned.config_maps.is_namespace_synced(namespace)
+            && self.owned.services.is_namespace_synced(namespace)
+            && self.owned.service_accounts.is_namespace_synced(namespace)
+            && self.owned.disruption_budgets.is_namespace_synced(namespace)
+            && self.owned.network_policies.is_namespace_synced(namespace)
     }
 
     /// Waits for the initial list of each kind, except in namespaces that the operator is not
     /// allowed to list.
-    pub async fn ready(&self) {
-        self.groups.ready().await;
-        self.associations.ready().await;
-        self.members.ready().await;
-        self.pods.ready().await;
-        self.sets.ready().await;
-        self.services.ready().await;
-        self.slices.ready().await;
-        self.network_policies.ready().await;
-        self.nodes.ready().await;
-        self.owned.config_maps.ready().await;
-        self.owned.services.ready().await;
-        self.owned.service_accounts.ready().await;
-        self.owned.disruption_budgets.ready().await;
-        self.owned.network_policies.ready().await;
+    pub async fn wait_until_synced(&self) {
+        self.groups.wait_until_synced().await;
+        self.associations.wait_until_synced().await;
+        self.members.wait_until_synced().await;
+        self.pods.wait_until_synced().await;
+        self.stateful_sets.wait_until_synced().await;
+        self.services.wait_until_synced().await;
+        self.endpoint_slices.wait_until_synced().await;
+        self.network_policies.wait_until_synced().await;
+        self.nodes.wait_until_synced().await;
+        self.owned.config_maps.wait_until_synced().await;
+        self.owned.services.wait_until_synced().await;
+        self.owned.service_accounts.wait_until_synced().await;
+        self.owned.disruption_budgets.wait_until_synced().await;
+        self.owned.network_policies.wait_until_synced().await;
         if let Some(namespaces) = &self.namespaces {
-            namespaces.ready().await;
+            namespaces.wait_until_synced().await;
         }
     }
 }
 
 /// Returns the namespaces to watch, where `None` means all namespaces.
-pub fn scopes(arguments: &Arguments) -> Vec<Option<String>> {
+pub fn watch_scopes(arguments: &Arguments) -> Vec<Option<String>> {
     if arguments.watch_namespaces.is_empty() {
         return vec![None];
     }
-    let names = distinct(arguments.watch_namespaces.iter().cloned());
+    let names = sorted_unique(arguments.watch_namespaces.iter().cloned());
     names.into_iter().map(Some).collect()
 }
 
-fn pod_keys(pod: &Pod) -> Vec<Key> {
+fn pod_index_keys(pod: &Pod) -> Vec<IndexKey> {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
-    let addresses = addresses(pod).into_iter().map(Key::Address);
-    addresses.chain(node.map(Key::Node)).collect()
+    let addresses = addresses(pod).into_iter().map(IndexKey::Address);
+    addresses.chain(node.map(IndexKey::Node)).collect()
 }

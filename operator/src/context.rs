@@ -8,15 +8,15 @@ use operator_core::feed::Topic;
 use runtime::health::Health;
 use tokio::task::JoinSet;
 
-use crate::ca::Authorities;
+use crate::ca::CaStore;
 use crate::cli::Arguments;
-use crate::cluster_addresses::Cluster;
-use crate::cluster_cache::Stores;
-use crate::events::Events;
+use crate::cluster_addresses::ClusterAddresses;
+use crate::cluster_cache::ClusterCache;
+use crate::events::EventPublisher;
 use crate::metrics::Metrics;
-use crate::reports::Reports;
-use crate::unwatched_pods::Unmarked;
-use crate::validation_cache::Judgements;
+use crate::reports::MemberReports;
+use crate::unwatched_pods::UnwatchedPods;
+use crate::validation_cache::ValidationCache;
 
 /// Clients, caches and settings shared by all components of the operator. Clones share the same
 /// state.
@@ -25,26 +25,26 @@ pub struct Context {
     pub client: Client,
     pub arguments: Arguments,
     /// Watch caches of cluster objects.
-    pub stores: Stores,
+    pub cache: ClusterCache,
     /// Cached validation results for each namespace.
-    pub judgements: Judgements,
+    pub validations: ValidationCache,
     /// Pods that belong to no group and are therefore not watched.
-    pub unmarked: Unmarked,
+    pub unwatched_pods: UnwatchedPods,
     /// Status reports received from members.
-    pub reports: Reports,
+    pub reports: MemberReports,
     /// The feeds that this replica serves as the leader, by `NAMESPACE/NAME` of the group.
     pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
     /// UIDs of the GroupMembers for which this replica has issued a gateway certificate that their
     /// status does not record yet.
-    pub gateways: Arc<Mutex<HashSet<String>>>,
-    pub authorities: Authorities,
+    pub certified_gateways: Arc<Mutex<HashSet<String>>>,
+    pub ca_store: CaStore,
     /// Publishes Kubernetes Events on user resources.
-    pub events: Events,
+    pub events: EventPublisher,
     /// Readiness of this process.
     pub health: Health,
     pub metrics: Metrics,
     /// The cluster's DNS and API server addresses.
-    pub cluster: Cluster,
+    pub cluster_addresses: ClusterAddresses,
 }
 
 impl Context {
@@ -57,19 +57,19 @@ impl Context {
         tasks: &mut JoinSet<()>,
     ) -> Self {
         Self {
-            stores: Stores::start(&client, &arguments, tasks),
-            judgements: Judgements::default(),
-            unmarked: Unmarked::default(),
-            reports: Reports::default(),
+            cache: ClusterCache::start(&client, &arguments, tasks),
+            validations: ValidationCache::default(),
+            unwatched_pods: UnwatchedPods::default(),
+            reports: MemberReports::default(),
             topics: Arc::default(),
-            gateways: Arc::default(),
-            authorities: Authorities::new(client.clone(), &arguments.namespace),
-            events: Events::new(client.clone(), &arguments.pod_name),
+            certified_gateways: Arc::default(),
+            ca_store: CaStore::new(client.clone(), &arguments.namespace),
+            events: EventPublisher::new(client.clone(), &arguments.pod_name),
             client,
             arguments,
             health,
             metrics,
-            cluster: Cluster::around_this_process(),
+            cluster_addresses: ClusterAddresses::from_env(),
         }
     }
 }

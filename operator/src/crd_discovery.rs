@@ -17,34 +17,34 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client};
-use operator_core::key_server::build::owner;
+use operator_core::key_server::build::owner_reference;
 use operator_core::rbac;
 
 /// Time after which every API server has discovered a new CRD: the 30-second refresh interval, plus
 /// a margin for serving and listing the resource.
-const KNOWN_AFTER: Duration = Duration::from_secs(35);
-const RETRY: Duration = Duration::from_secs(1);
+const MAX_DISCOVERY_DELAY: Duration = Duration::from_secs(35);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive probes that must succeed. A new admission policy takes a second to apply,
 /// so a single success may predate it.
-const ANSWERS: u32 = 2;
+const REQUIRED_SUCCESSES: u32 = 2;
 /// Name of the dry-run Lease that the chart's admission policy matches.
-const QUESTION: &str = "getvpn-definitions";
+const PROBE_LEASE_NAME: &str = "getvpn-definitions";
 
 /// Waits until probes show that the GroupMember CRD was discovered, or until the CRD is older than
 /// `MAX_DISCOVERY_DELAY`. `namespace` is the operator's namespace.
-pub async fn known(client: &Client, namespace: &str) {
-    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
-    let mut answers = 0;
+pub async fn wait_until_discovered(client: &Client, namespace: &str) {
+    let crd_api: Api<CustomResourceDefinition> = Api::all(client.clone());
+    let mut successes = 0;
     loop {
-        match definitions.get_opt(rbac::MEMBER_DEFINITION).await {
-            Ok(definition) => {
-                if let Some(established) = definition.as_ref().and_then(established) {
-                    if left(established, runtime::clock::since_epoch()).is_zero() {
+        match crd_api.get_opt(rbac::GROUP_MEMBER_CRD).await {
+            Ok(crd) => {
+                if let Some(established) = crd.as_ref().and_then(established_at) {
+                    if remaining_wait(established, runtime::clock::since_epoch()).is_zero() {
                         return;
                     }
-                    let judged = is_judged(client, namespace).await;
-                    answers = if judged { answers + 1 } else { 0 };
-                    if answers == ANSWERS {
+                    let discovered = probe_admission(client, namespace).await;
+                    successes = if discovered { successes + 1 } else { 0 };
+                    if successes == REQUIRED_SUCCESSES {
                         return;
                     }
                 }
@@ -57,23 +57,23 @@ pub async fn known(client: &Client, namespace: &str) {
             }
             Err(error) => tracing::warn!(%error, "cannot read the GroupMember CRD"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
 /// Returns whether the admission plugins have discovered GroupMember and GetVpnGroup, using a
 /// dry-run create. Returns `false` unless the cluster has exactly one API server.
-async fn is_judged(client: &Client, namespace: &str) -> bool {
-    if !is_alone(client).await {
+async fn probe_admission(client: &Client, namespace: &str) -> bool {
+    if !has_single_api_server(client).await {
         return false;
     }
     let leases: Api<Lease> = Api::namespaced(client.clone(), namespace);
-    let question = Lease {
+    let lease = Lease {
         metadata: ObjectMeta {
-            name: Some(QUESTION.to_owned()),
+            name: Some(PROBE_LEASE_NAME.to_owned()),
             owner_references: Some(vec![OwnerReference {
                 controller: None,
-                ..owner(QUESTION, QUESTION)
+                ..owner_reference(PROBE_LEASE_NAME, PROBE_LEASE_NAME)
             }]),
             ..ObjectMeta::default()
         },
@@ -83,7 +83,7 @@ async fn is_judged(client: &Client, namespace: &str) -> bool {
         dry_run: true,
         field_manager: None,
     };
-    match leases.create(&parameters, &question).await {
+    match leases.create(&parameters, &lease).await {
         Ok(_) => true,
         Err(error) => {
             tracing::debug!(%error, "the API server does not use GroupMembers in admission policies yet");
@@ -94,10 +94,10 @@ async fn is_judged(client: &Client, namespace: &str) -> bool {
 
 /// Returns whether the `kubernetes` Service has exactly one endpoint, so that all requests reach
 /// the same API server.
-async fn is_alone(client: &Client) -> bool {
+async fn has_single_api_server(client: &Client) -> bool {
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
-    let own = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
-    let Ok(slices) = slices.list(&own).await else {
+    let selector = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
+    let Ok(slices) = slices.list(&selector).await else {
         return false;
     };
     let endpoints = slices.items.iter().flat_map(|slice| &slice.endpoints);
@@ -105,8 +105,8 @@ async fn is_alone(client: &Client) -> bool {
 }
 
 /// Returns when the CRD became `Established`, as a duration since the Unix epoch.
-fn established(definition: &CustomResourceDefinition) -> Option<Duration> {
-    let conditions = definition.status.as_ref()?.conditions.as_ref()?;
+fn established_at(crd: &CustomResourceDefinition) -> Option<Duration> {
+    let conditions = crd.status.as_ref()?.conditions.as_ref()?;
     let established = conditions
         .iter()
         .find(|condition| condition.type_ == "Established" && condition.status == "True")?;
@@ -115,8 +115,8 @@ fn established(definition: &CustomResourceDefinition) -> Option<Duration> {
 }
 
 /// Returns the remaining wait time. Even with clock skew, it never exceeds `MAX_DISCOVERY_DELAY`.
-fn left(established: Duration, now: Duration) -> Duration {
-    KNOWN_AFTER.saturating_sub(now.saturating_sub(established))
+fn remaining_wait(established: Duration, now: Duration) -> Duration {
+    MAX_DISCOVERY_DELAY.saturating_sub(now.saturating_sub(established))
 }
 
 #[cfg(test)]
@@ -126,10 +126,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_known_half_a_minute_after_it_is_served() {
-        let definition = |status: &str| -> CustomResourceDefinition {
-            let definition = json!({
-                "metadata": { "name": rbac::MEMBER_DEFINITION },
+    fn waits_35_seconds_after_crd_is_established() {
+        let crd = |status: &str| -> CustomResourceDefinition {
+            let crd = json!({
+                "metadata": { "name": rbac::GROUP_MEMBER_CRD },
                 "spec": {
                     "group": "getvpn.dev", "scope": "Namespaced", "versions": [],
                     "names": { "kind": "GroupMember", "plural": "groupmembers" },
@@ -138,11 +138,11 @@ mod tests {
                     "type": "Established", "status": status, "lastTransitionTime": "1970-01-01T00:01:40Z",
                 }] },
             });
-            serde_json::from_value(definition).expect("a definition")
+            serde_json::from_value(crd).expect("a definition")
         };
-        assert_eq!(established(&definition("False")), None);
-        let since = established(&definition("True")).expect("served");
-        let at = |second| left(since, Duration::from_secs(second)).as_secs();
+        assert_eq!(established_at(&crd("False")), None);
+        let since = established_at(&crd("True")).expect("served");
+        let at = |second| remaining_wait(since, Duration::from_secs(second)).as_secs();
         assert_eq!(
             [at(0), at(100), at(120), at(135), at(5000)],
             [35, 35, 15, 0, 0]

@@ -14,7 +14,7 @@ use crate::cli::Arguments;
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Err(error) = runtime::logging::init("operator", &arguments.log) {
-        runtime::complain!("operator: {error}");
+        runtime::print_error!("operator: {error}");
         return ExitCode::from(exit::USAGE);
     }
     let hardening = runtime::hardening::apply();
@@ -27,16 +27,16 @@ pub fn main() -> ExitCode {
     {
         Ok(executor) => executor,
         Err(error) => {
-            runtime::complain!("operator: cannot start worker threads: {error}");
+            runtime::print_error!("operator: cannot start worker threads: {error}");
             return ExitCode::from(exit::FAILURE);
         }
     };
-    let ended = executor.block_on(crate::supervisor::run(arguments));
+    let result = executor.block_on(crate::supervisor::run(arguments));
     runtime::traces::finish();
-    match ended {
+    match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {
-            runtime::complain!("operator: {error:#}");
+            runtime::print_error!("operator: {error:#}");
             ExitCode::from(exit::FAILURE)
         }
     }

@@ -2,23 +2,29 @@
 
 use crds::admin::client::ClientError;
 use kube::runtime::finalizer;
-use operator_core::key_server::ownership::{self, Foreign};
+use operator_core::key_server::ownership::{self, ConflictingObject};
 
-use crate::ca::AuthorityError;
+use crate::ca::CaError;
 
 /// Prefix of the operation text in PVC expansion errors, used to recognize those errors.
-pub(crate) const GROW: &str = "expand volume claim";
+pub(crate) const EXPAND_CLAIM_PREFIX: &str = "expand volume claim";
 
 /// An error from reconciling an object.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{what}: {}", words(.source))]
-    Kubernetes { what: String, source: kube::Error },
+    #[error("{operation}: {}", describe_kube_error(.source))]
+    Kubernetes {
+        operation: String,
+        source: kube::Error,
+    },
     /// Loading a group's CAs or issuing a certificate failed.
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
-    #[error("{what}: {source}")]
-    KeyServer { what: String, source: ClientError },
+    Ca(#[from] CaError),
+    #[error("{operation}: {source}")]
+    KeyServer {
+        operation: String,
+        source: ClientError,
+    },
     /// The operator's client credentials for the admin API could not be created.
     #[error("cannot create the operator's client certificate for the key servers: {0}")]
     Credentials(String),
@@ -26,14 +32,14 @@ pub enum Error {
     #[error("{0}")]
     UserSecret(String),
     /// Third-party objects have names that the operator needs.
-    #[error("{}", ownership::explain(.0))]
-    Foreign(Vec<Foreign>),
+    #[error("{}", ownership::conflict_message(.0))]
+    NameConflict(Vec<ConflictingObject>),
     /// Data that must never be regenerated, such as the sealing key, is missing.
     #[error("{0}")]
     Irreplaceable(String),
     /// A transient failure that is reported in the status and retried.
     #[error("{0}")]
-    Retried(String),
+    Transient(String),
     /// A failure that is reported in the status and needs manual intervention. The other reconcile
     /// steps still run.
     #[error("{0}")]
@@ -48,9 +54,9 @@ pub enum Error {
 }
 
 /// Formats the API server's error response, or the client error if there was no response.
-fn words(error: &kube::Error) -> String {
+fn describe_kube_error(error: &kube::Error) -> String {
     match error {
-        kube::Error::Api(status) => crds::api_status::words(status),
+        kube::Error::Api(status) => crds::api_status::error_message(status),
         other => other.to_string(),
     }
 }
@@ -65,29 +71,29 @@ impl From<finalizer::Error<Error>> for Error {
 }
 
 /// Extension trait that adds the failed operation to a Kubernetes API error.
-pub(crate) trait Doing<T> {
+pub(crate) trait ApiContext<T> {
     /// Prefixes the error with a description of the operation.
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error>;
+    fn api_context(self, operation: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
-impl<T> Doing<T> for Result<T, kube::Error> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error> {
+impl<T> ApiContext<T> for Result<T, kube::Error> {
+    fn api_context(self, operation: impl FnOnce() -> String) -> Result<T, Error> {
         self.map_err(|source| Error::Kubernetes {
-            what: what(),
+            operation: operation(),
             source,
         })
     }
 }
 
 /// Extension trait that adds the failed operation to a key server admin API error.
-pub(crate) trait Asking<T> {
-    fn asking(self, what: &str) -> Result<T, Error>;
+pub(crate) trait AdminContext<T> {
+    fn admin_context(self, operation: &str) -> Result<T, Error>;
 }
 
-impl<T> Asking<T> for Result<T, ClientError> {
-    fn asking(self, what: &str) -> Result<T, Error> {
-        let what = what.to_owned();
-        self.map_err(|source| Error::KeyServer { what, source })
+impl<T> AdminContext<T> for Result<T, ClientError> {
+    fn admin_context(self, operation: &str) -> Result<T, Error> {
+        let operation = operation.to_owned();
+        self.map_err(|source| Error::KeyServer { operation, source })
     }
 }
 
@@ -110,37 +116,37 @@ impl Error {
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Kubernetes { .. } | Self::Finalizer(_) => "Kubernetes",
-            Self::Authority(_) => "Authority",
+            Self::Ca(_) => "Authority",
             Self::KeyServer { .. } => "KeyServer",
             Self::Credentials(_) => "Credentials",
             Self::UserSecret(_) => "UserSecret",
-            Self::Foreign(_) => "NameTaken",
+            Self::NameConflict(_) => "NameTaken",
             Self::Irreplaceable(_) => "Irreplaceable",
-            Self::Retried(_) => "Retried",
+            Self::Transient(_) => "Retried",
             Self::Stalled(_) => "Stalled",
             Self::Forbidden(_) => "Forbidden",
         }
     }
 
     /// Returns the reason for the `Stalled` condition, or `None` if a retry may succeed.
-    pub fn stalled(&self) -> Option<&'static str> {
+    pub fn stalled_reason(&self) -> Option<&'static str> {
         match self {
             Self::Kubernetes {
                 source: kube::Error::Api(status),
-                what,
+                operation,
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
                 // The StorageClass does not allow the requested PVC size.
-                403 | 422 if what.starts_with(GROW) => Some("StorageRejected"),
+                403 | 422 if operation.starts_with(EXPAND_CLAIM_PREFIX) => Some("StorageRejected"),
                 // A value copied from the group's spec, such as pod resources or labels, is
                 // invalid. Retries fail until the spec changes.
                 422 => Some("InvalidValue"),
                 _ => None,
             },
             Self::UserSecret(_) => Some("InvalidReference"),
-            Self::Foreign(_) => Some("NameTaken"),
+            Self::NameConflict(_) => Some("NameTaken"),
             Self::Irreplaceable(_) => Some("StorageRejected"),
-            Self::Authority(AuthorityError::Damaged { .. } | AuthorityError::UserSecret(_)) => {
+            Self::Ca(CaError::InvalidCaSecret { .. } | CaError::InvalidUserSecret(_)) => {
                 Some("InvalidReference")
             }
             _ => None,

@@ -4,25 +4,25 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, ResourceExt};
 use runtime::message::{Message, Severity};
 
-use crate::kube_requests::Kind;
+use crate::kube_requests::StaticResource;
 
 /// The `reportingController` of the operator's Events.
-const CONTROLLER: &str = "getvpn.dev/operator";
+const REPORTING_CONTROLLER: &str = "getvpn.dev/operator";
 /// Maximum length of an Event note in bytes, within the API server's limit.
-const LONGEST_NOTE: usize = 1000;
+const MAX_NOTE_LEN: usize = 1000;
 
 /// Publishes Kubernetes Events. The process shares one instance, so that duplicates increment a
 /// count instead of creating new Events.
 #[derive(Clone)]
-pub struct Events {
+pub struct EventPublisher {
     recorder: Recorder,
 }
 
-impl Events {
+impl EventPublisher {
     /// Creates a publisher that reports as the operator pod `instance`.
     pub fn new(client: Client, instance: &str) -> Self {
         let reporter = Reporter {
-            controller: CONTROLLER.to_owned(),
+            controller: REPORTING_CONTROLLER.to_owned(),
             instance: Some(instance.to_owned()),
         };
         Self {
@@ -34,14 +34,14 @@ impl Events {
     /// activity in one word.
     pub async fn emit(
         &self,
-        object: &impl Kind,
+        object: &impl StaticResource,
         message: &'static Message,
         action: &str,
         note: &str,
     ) {
         let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
         let object_name = format!("{namespace}/{name}");
-        runtime::tell!(message, object = object_name, note);
+        runtime::log_event!(message, object = object_name, note);
         self.publish(object, message, action, note).await;
     }
 
@@ -49,7 +49,7 @@ impl Events {
     /// logged, because nothing depends on Events.
     pub async fn publish(
         &self,
-        object: &impl Kind,
+        object: &impl StaticResource,
         message: &'static Message,
         action: &str,
         note: &str,
@@ -61,21 +61,21 @@ impl Events {
             },
             reason: message.code.to_owned(),
             action: action.to_owned(),
-            note: Some(shorten(note)),
+            note: Some(truncate_note(note)),
             secondary: None,
         };
         // The recorder treats Events that differ only in their note as duplicates. Include the
         // resource version, so that a new note on a changed object is not lost.
-        let mut about = object.object_ref(&());
-        about.resource_version = object.meta().resource_version.clone();
-        if let Err(error) = self.recorder.publish(&event, &about).await {
+        let mut reference = object.object_ref(&());
+        reference.resource_version = object.meta().resource_version.clone();
+        if let Err(error) = self.recorder.publish(&event, &reference).await {
             tracing::warn!(%error, reason = message.code, "cannot write an Event");
         }
     }
 }
 
-fn shorten(note: &str) -> String {
-    note[..note.floor_char_boundary(LONGEST_NOTE)].to_owned()
+fn truncate_note(note: &str) -> String {
+    note[..note.floor_char_boundary(MAX_NOTE_LEN)].to_owned()
 }
 
 #[cfg(test)]
@@ -91,29 +91,29 @@ mod tests {
     use crate::messages::POLICY_REJECTED;
 
     #[tokio::test]
-    async fn only_what_is_said_again_of_an_unchanged_object_is_a_repeat() {
-        let asked: Arc<Mutex<Vec<Method>>> = Arc::default();
-        let seen = asked.clone();
-        let answer = move |method: Method, Json(event): Json<Value>| {
+    async fn deduplicates_events_only_for_unchanged_object() {
+        let methods: Arc<Mutex<Vec<Method>>> = Arc::default();
+        let seen = methods.clone();
+        let handler = move |method: Method, Json(event): Json<Value>| {
             seen.lock().expect("no panic").push(method);
             async move { Json(event) }
         };
-        let router: Router = Router::new().fallback(answer);
-        let events = Events::new(Client::new(router, "default"), "operator-0");
+        let router: Router = Router::new().fallback(handler);
+        let events = EventPublisher::new(Client::new(router, "default"), "operator-0");
         let mut group = group("wan", &json!({ "groupID": 1, "keyServers": {} }));
         for version in ["1", "1", "2"] {
             group.metadata.resource_version = Some(version.to_owned());
             let message = &POLICY_REJECTED;
             events.publish(&group, message, "Validate", "why").await;
         }
-        let asked = asked.lock().expect("no panic").clone();
-        assert_eq!(asked, [Method::POST, Method::PATCH, Method::POST]);
+        let methods = methods.lock().expect("no panic").clone();
+        assert_eq!(methods, [Method::POST, Method::PATCH, Method::POST]);
     }
 
     #[test]
-    fn a_long_note_is_cut_between_characters() {
-        let note = format!("{}é tail", "x".repeat(LONGEST_NOTE - 1));
-        assert_eq!(shorten(&note), "x".repeat(LONGEST_NOTE - 1));
-        assert_eq!(shorten("short"), "short");
+    fn truncates_long_note_at_char_boundary() {
+        let note = format!("{}é tail", "x".repeat(MAX_NOTE_LEN - 1));
+        assert_eq!(truncate_note(&note), "x".repeat(MAX_NOTE_LEN - 1));
+        assert_eq!(truncate_note("short"), "short");
     }
 }

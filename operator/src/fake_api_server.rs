@@ -15,65 +15,66 @@ use serde_json::{Value, json};
 
 /// A fake API server that stores objects and records requests. Clones share the same state.
 #[derive(Clone, Default)]
-pub(crate) struct ApiServer {
-    state: Arc<Mutex<State>>,
+pub(crate) struct FakeApiServer {
+    state: Arc<Mutex<ServerState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct ServerState {
     objects: BTreeMap<String, Value>,
     revision: u64,
     requests: Vec<String>,
-    owners_are_fixed: bool,
+    forbid_owner_changes: bool,
 }
 
-type Answer = Result<Value, (StatusCode, &'static str)>;
+type ApiResult = Result<Value, (StatusCode, &'static str)>;
 
-const CONFLICT: Answer = Err((StatusCode::CONFLICT, "the object has been modified"));
+const CONFLICT: ApiResult = Err((StatusCode::CONFLICT, "the object has been modified"));
 
-impl ApiServer {
+impl FakeApiServer {
     /// Returns a Kubernetes client connected to this server.
     pub(crate) fn client(&self) -> Client {
         let server = self.clone();
-        let answer = move |method: Method,
-                           uri: Uri,
-                           Query(query): Query<BTreeMap<String, String>>,
-                           headers: HeaderMap,
-                           body: Bytes| {
+        let response = move |method: Method,
+                             uri: Uri,
+                             Query(query): Query<BTreeMap<String, String>>,
+                             headers: HeaderMap,
+                             body: Bytes| {
             let server = server.clone();
             async move {
                 if query.get("watch").is_some_and(|watch| watch == "true") {
                     std::future::pending::<()>().await;
                 }
-                let merges = headers
+                let is_merge_patch = headers
                     .get("content-type")
                     .is_some_and(|kind| kind.as_bytes().ends_with(b"merge-patch+json"));
-                let answer = server
-                    .state()
-                    .answer(&method, uri.path(), &query, merges, &body);
-                match answer {
+                let response =
+                    server
+                        .state()
+                        .handle(&method, uri.path(), &query, is_merge_patch, &body);
+                match response {
                     Ok(object) => (StatusCode::OK, Json(object)),
                     Err((code, message)) => {
                         let missing = code == StatusCode::NOT_FOUND;
-                        let refusal = json!({
+                        let rejection = json!({
                             "status": "Failure",
                             "code": code.as_u16(),
                             "reason": if missing { "NotFound" } else { "" },
                             "message": message,
                         });
-                        (code, Json(refusal))
+                        (code, Json(rejection))
                     }
                 }
             }
         };
-        let router: Router = Router::new().fallback(answer);
+        let router: Router = Router::new().fallback(response);
         Client::new(router, "default")
     }
 
     /// Rejects changes to the owner references of existing objects, as some clusters do for clients
     /// without delete permission.
-    pub(crate) fn fix_owners(&self) {
-        self.state().owners_are_fixed = true;
+    pub(crate) fn forbid_owner_changes(&self) {
+        self.state().forbid_owner_changes = true;
     }
 
     /// Creates or recreates an object with a new UID, simulating another client.
@@ -92,31 +93,31 @@ impl ApiServer {
     }
 
     /// Returns the method and path of each request received since the last call.
-    pub(crate) fn requests(&self) -> Vec<String> {
+    pub(crate) fn take_requests(&self) -> Vec<String> {
         std::mem::take(&mut self.state().requests)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ServerState> {
         self.state.lock().expect("mutex is not poisoned")
     }
 }
 
-impl State {
-    fn answer(
+impl ServerState {
+    fn handle(
         &mut self,
         method: &Method,
         path: &str,
         query: &BTreeMap<String, String>,
-        merges: bool,
+        is_merge_patch: bool,
         body: &Bytes,
-    ) -> Answer {
+    ) -> ApiResult {
         self.requests.push(format!("{method} {path}"));
         let path = path.strip_suffix("/status").unwrap_or(path);
         let body: Value = serde_json::from_slice(body).unwrap_or_default();
-        let present = self.objects.get(path).cloned();
+        let existing = self.objects.get(path).cloned();
         match *method {
             Method::GET if is_list(path) => Ok(self.list(path, query)),
-            Method::GET => present.ok_or((StatusCode::NOT_FOUND, "there is none")),
+            Method::GET => existing.ok_or((StatusCode::NOT_FOUND, "there is none")),
             Method::POST if path.ends_with("/tokenreviews") => {
                 let token = body["spec"]["token"].as_str().unwrap_or_default();
                 let known = self.objects.get(&format!("{path}/{token}"));
@@ -130,10 +131,10 @@ impl State {
                 }
                 Ok(self.store(&path, body, None))
             }
-            Method::PATCH => self.patch(path, present, body, merges),
+            Method::PATCH => self.patch(path, existing, body, is_merge_patch),
             Method::DELETE => {
-                let present = present.ok_or((StatusCode::NOT_FOUND, "there is none"))?;
-                if body["preconditions"]["uid"] != present["metadata"]["uid"] {
+                let existing = existing.ok_or((StatusCode::NOT_FOUND, "there is none"))?;
+                if body["preconditions"]["uid"] != existing["metadata"]["uid"] {
                     return CONFLICT;
                 }
                 self.objects.remove(path);
@@ -143,9 +144,15 @@ impl State {
         }
     }
 
-    fn patch(&mut self, path: &str, present: Option<Value>, body: Value, merges: bool) -> Answer {
-        let Some(present) = present else {
-            if merges {
+    fn patch(
+        &mut self,
+        path: &str,
+        existing: Option<Value>,
+        body: Value,
+        is_merge_patch: bool,
+    ) -> ApiResult {
+        let Some(existing) = existing else {
+            if is_merge_patch {
                 return Err((StatusCode::NOT_FOUND, "there is none"));
             }
             // When an apply creates an object, the API server ignores the resource version.
@@ -154,24 +161,29 @@ impl State {
                 false => CONFLICT,
             };
         };
-        let (old, new) = (&present["metadata"], &body["metadata"]);
+        let (old, new) = (&existing["metadata"], &body["metadata"]);
         if !new["resourceVersion"].is_null() && new["resourceVersion"] != old["resourceVersion"] {
             return CONFLICT;
         }
-        let mut result = present.clone();
+        let mut result = existing.clone();
         merge(&mut result, &body);
-        if !merges {
-            let kept = list(&old["ownerReferences"]).filter(|owner| {
-                list(&new["ownerReferences"]).all(|other| other["uid"] != owner["uid"])
+        if !is_merge_patch {
+            let kept = array_items(&old["ownerReferences"]).filter(|owner| {
+                array_items(&new["ownerReferences"]).all(|other| other["uid"] != owner["uid"])
             });
-            let owners: Vec<Value> = kept.chain(list(&new["ownerReferences"])).cloned().collect();
+            let owners: Vec<Value> = kept
+                .chain(array_items(&new["ownerReferences"]))
+                .cloned()
+                .collect();
             result["metadata"]["ownerReferences"] = json!(owners);
         }
         let owners = &result["metadata"]["ownerReferences"];
-        if self.owners_are_fixed && !list(owners).eq(list(&old["ownerReferences"])) {
+        if self.forbid_owner_changes
+            && !array_items(owners).eq(array_items(&old["ownerReferences"]))
+        {
             return Err((StatusCode::FORBIDDEN, "cannot set an ownerRef"));
         }
-        if list(owners)
+        if array_items(owners)
             .filter(|owner| owner["controller"] == true)
             .count()
             > 1
@@ -193,20 +205,24 @@ impl State {
     }
 
     fn list(&self, path: &str, query: &BTreeMap<String, String>) -> Value {
-        let named = query.get("fieldSelector").map(|selector| {
+        let named_path = query.get("fieldSelector").map(|selector| {
             let name = selector.strip_prefix("metadata.name=").unwrap_or_default();
             format!("{path}/{name}")
         });
-        let labelled = |object: &Value| {
+        let matches_labels = |object: &Value| {
             let selector = query.get("labelSelector").map_or("", String::as_str);
-            let mut wanted = selector.split(',').filter_map(|pair| pair.split_once('='));
-            wanted.all(|(key, value)| object["metadata"]["labels"][key] == value)
+            let mut required_labels = selector.split(',').filter_map(|pair| pair.split_once('='));
+            required_labels.all(|(key, value)| object["metadata"]["labels"][key] == value)
         };
-        let found = self.objects.iter().filter(|(at, object)| {
-            let here = at
+        let found = self.objects.iter().filter(|(object_path, object)| {
+            let in_collection = object_path
                 .strip_prefix(path)
                 .is_some_and(|rest| rest.starts_with('/'));
-            here && named.as_ref().is_none_or(|named| named == *at) && labelled(object)
+            in_collection
+                && named_path
+                    .as_ref()
+                    .is_none_or(|named_path| named_path == *object_path)
+                && matches_labels(object)
         });
         json!({
             "apiVersion": "v1",
@@ -224,7 +240,7 @@ fn is_list(path: &str) -> bool {
     within.is_none_or(|(_, rest)| rest.matches('/').count() == 1)
 }
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 

@@ -10,25 +10,25 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
-use operator_core::key_server::inputs::MOST_REPLICAS;
-use operator_core::key_server::observed::Observed;
-use operator_core::key_server::ownership::{self, Foreign};
+use operator_core::key_server::inputs::MAX_REPLICAS;
+use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::storage::ClaimView;
 use operator_core::sharing::GroupKey;
 use operator_core::{labels, names};
 
-use crate::cluster_cache::Stores;
-use crate::error::{Doing as _, Error};
-use crate::kube_requests::{self, Namespaced};
+use crate::cluster_cache::ClusterCache;
+use crate::error::{ApiContext as _, Error};
+use crate::kube_requests::{self, NamespacedResource};
 use crate::sharing;
 
 /// Name for a PersistentVolumeClaim in error messages.
-pub(crate) const CLAIM: &str = "volume claim";
+pub(crate) const CLAIM_DISPLAY_NAME: &str = "volume claim";
 
 /// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
 /// deleted no longer apply and are excluded.
 #[derive(Clone, Debug, Default)]
-pub struct Namespace {
+pub struct NamespaceResources {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
@@ -38,29 +38,30 @@ pub struct Namespace {
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
 }
 
-fn alive<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
+fn without_terminating<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
     objects.retain(|object| object.meta().deletion_timestamp.is_none());
     objects
 }
 
-impl Namespace {
-    pub fn new(stores: &Stores, namespace: &str) -> Self {
-        let own = Self {
-            groups: alive(stores.groups.within(namespace)),
-            associations: alive(stores.associations.within(namespace)),
-            members: alive(stores.members.within(namespace)),
+impl NamespaceResources {
+    pub fn from_cache(cache: &ClusterCache, namespace: &str) -> Self {
+        let local = Self {
+            groups: without_terminating(cache.groups.in_namespace(namespace)),
+            associations: without_terminating(cache.associations.in_namespace(namespace)),
+            members: without_terminating(cache.members.in_namespace(namespace)),
             ..Self::default()
         };
-        own.with_shared(stores, namespace)
+        local.with_shared_groups(cache, namespace)
     }
 
     /// Adds the shared groups and their SecurityAssociations from the watch cache.
-    pub fn with_shared(mut self, stores: &Stores, namespace: &str) -> Self {
-        self.shared_groups = sharing::groups_for(stores, namespace, &self.members);
+    pub fn with_shared_groups(mut self, cache: &ClusterCache, namespace: &str) -> Self {
+        self.shared_groups = sharing::shared_groups_for(cache, namespace, &self.members);
         for group in &self.shared_groups {
-            let key = GroupKey::of(group);
-            let mut associations = alive(stores.associations.within(key.namespace));
-            associations.retain(|it| GroupKey::of_association(it) == key);
+            let key = GroupKey::from_group(group);
+            let mut associations =
+                without_terminating(cache.associations.in_namespace(key.namespace));
+            associations.retain(|it| GroupKey::from_association(it) == key);
             self.shared_associations.append(&mut associations);
         }
         self
@@ -68,8 +69,8 @@ impl Namespace {
 
     /// Lists the resources directly from the API server, for decisions that must not use a stale
     /// cache.
-    pub async fn now(client: &Client, namespace: &str) -> Result<Self, Error> {
-        async fn alive<K: Namespaced>(
+    pub async fn fetch_live(client: &Client, namespace: &str) -> Result<Self, Error> {
+        async fn list_non_terminating<K: NamespacedResource>(
             client: &Client,
             namespace: &str,
         ) -> Result<Vec<Arc<K>>, Error> {
@@ -77,15 +78,15 @@ impl Namespace {
             let mut objects = api
                 .list(&ListParams::default())
                 .await
-                .doing(|| format!("list {} in namespace {namespace}", K::plural(&())))?
+                .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
                 .items;
             objects.retain(|object| object.meta().deletion_timestamp.is_none());
             Ok(objects.into_iter().map(Arc::new).collect())
         }
         let (groups, associations, members) = tokio::try_join!(
-            alive(client, namespace),
-            alive(client, namespace),
-            alive(client, namespace),
+            list_non_terminating(client, namespace),
+            list_non_terminating(client, namespace),
+            list_non_terminating(client, namespace),
         )?;
         Ok(Self {
             groups,
@@ -103,21 +104,28 @@ impl Namespace {
 
 /// Returns the StatefulSet and pods of a group's key servers from the watch cache, without their
 /// admin API status.
-pub fn observed(stores: &Stores, namespace: &str, group: &str) -> Observed {
-    let set = stores.sets.get(namespace, &names::key_servers(group));
-    let pods = stores.pods.within(namespace);
+pub fn cached_key_servers(
+    cache: &ClusterCache,
+    namespace: &str,
+    group: &str,
+) -> ObservedKeyServers {
+    let set = cache
+        .stateful_sets
+        .get(namespace, &names::key_servers(group));
+    let pods = cache.pods.in_namespace(namespace);
     let pods = pods.iter().map(Arc::as_ref);
-    let ours = pods.filter(|pod| labels::fit(pod.labels(), &labels::key_servers(group)));
-    Observed::new(group, set.as_deref(), ours, BTreeMap::new())
+    let key_server_pods =
+        pods.filter(|pod| labels::contains_all(pod.labels(), &labels::key_servers(group)));
+    ObservedKeyServers::new(group, set.as_deref(), key_server_pods, BTreeMap::new())
 }
 
 /// Fetches the StatefulSet and pods of a group's key servers from the API server, for steps that
 /// must not use a stale cache.
-pub async fn observed_now(
+pub async fn live_key_servers(
     client: &Client,
     namespace: &str,
     group: &str,
-) -> Result<Observed, Error> {
+) -> Result<ObservedKeyServers, Error> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
     let name = names::key_servers(group);
     let parameters = ListParams::default()
@@ -127,15 +135,20 @@ pub async fn observed_now(
     let sets = sets
         .list(&parameters)
         .await
-        .doing(|| format!("list StatefulSet {namespace}/{name}"))?;
+        .api_context(|| format!("list StatefulSet {namespace}/{name}"))?;
     let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let selector = labels::key_servers(group).into_iter().collect();
     let pods = pods
         .list(&ListParams::default().labels_from(&selector))
         .await
-        .doing(|| format!("list the pods of {namespace}/{name}"))?;
+        .api_context(|| format!("list the pods of {namespace}/{name}"))?;
     let set = sets.items.first();
-    Ok(Observed::new(group, set, &pods.items, BTreeMap::new()))
+    Ok(ObservedKeyServers::new(
+        group,
+        set,
+        &pods.items,
+        BTreeMap::new(),
+    ))
 }
 
 /// Fetches the existing PVCs of a group's key servers.
@@ -145,12 +158,12 @@ pub async fn claims(
     group: &str,
 ) -> Result<Vec<ClaimView>, Error> {
     let mut views = Vec::new();
-    for ordinal in 0..MOST_REPLICAS {
+    for ordinal in 0..MAX_REPLICAS {
         let name = names::volume_claim(group, ordinal);
         let claim: Option<PersistentVolumeClaim> =
-            kube_requests::read(client, CLAIM, namespace, &name).await?;
-        let claim = claim.filter(|claim| ownership::is_claim_of(group, &claim.metadata));
-        views.extend(claim.and_then(|claim| view(name, &claim)));
+            kube_requests::read(client, CLAIM_DISPLAY_NAME, namespace, &name).await?;
+        let claim = claim.filter(|claim| ownership::is_key_server_claim(group, &claim.metadata));
+        views.extend(claim.and_then(|claim| claim_view(name, &claim)));
     }
     Ok(views)
 }
@@ -158,60 +171,68 @@ pub async fn claims(
 /// Checks that the PVC for each of `ordinals` either does not exist or belongs to the group.
 ///
 /// Fails with [`Error::NameConflict`] listing any third-party PVCs, or with the API error.
-pub async fn claims_are_free(
+pub async fn check_claim_ownership(
     client: &Client,
     namespace: &str,
     group: &str,
     ordinals: Range<usize>,
 ) -> Result<(), Error> {
-    let mut foreign = Vec::new();
+    let mut conflicts = Vec::new();
     for ordinal in ordinals {
         let name = names::volume_claim(group, ordinal);
-        let claim =
-            kube_requests::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name)
-                .await?;
-        if claim.is_some_and(|claim| !ownership::is_claim_of(group, &claim)) {
-            foreign.push(Foreign {
+        let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
+            client,
+            CLAIM_DISPLAY_NAME,
+            namespace,
+            &name,
+        )
+        .await?;
+        if claim.is_some_and(|claim| !ownership::is_key_server_claim(group, &claim)) {
+            conflicts.push(ConflictingObject {
                 kind: "PersistentVolumeClaim".to_owned(),
                 name,
                 group: Some(group.to_owned()),
             });
         }
     }
-    if foreign.is_empty() {
+    if conflicts.is_empty() {
         Ok(())
     } else {
-        Err(Error::Foreign(foreign))
+        Err(Error::NameConflict(conflicts))
     }
 }
 
 /// Returns how many key servers a group has or had, based on the highest ordinal among its PVCs.
 /// PVCs that are being deleted, or are not older than `created_before`, are ignored.
-pub async fn kept_volumes(
+pub async fn retained_volume_count(
     client: &Client,
     namespace: &str,
     group: &str,
-    made_before: Option<&Time>,
+    created_before: Option<&Time>,
 ) -> Result<usize, Error> {
-    for ordinal in (0..MOST_REPLICAS).rev() {
+    for ordinal in (0..MAX_REPLICAS).rev() {
         let name = names::volume_claim(group, ordinal);
-        let claim =
-            kube_requests::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name)
-                .await?;
-        let counts = claim.is_some_and(|claim| {
-            let made = claim.creation_timestamp.as_ref();
+        let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
+            client,
+            CLAIM_DISPLAY_NAME,
+            namespace,
+            &name,
+        )
+        .await?;
+        let is_retained = claim.is_some_and(|claim| {
+            let created = claim.creation_timestamp.as_ref();
             claim.deletion_timestamp.is_none()
-                && ownership::is_claim_of(group, &claim)
-                && made_before.is_none_or(|time| made.is_some_and(|made| made < time))
+                && ownership::is_key_server_claim(group, &claim)
+                && created_before.is_none_or(|time| created.is_some_and(|created| created < time))
         });
-        if counts {
+        if is_retained {
             return Ok(ordinal + 1);
         }
     }
     Ok(0)
 }
 
-fn view(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
+fn claim_view(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let status = claim.status.as_ref();
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
@@ -232,7 +253,7 @@ mod tests {
 
     /// Simulates an API server with three PVCs: one created before 2 January, one after that date,
     /// and one that is being deleted.
-    async fn answer(uri: Uri) -> (StatusCode, Json<Value>) {
+    async fn handle_request(uri: Uri) -> (StatusCode, Json<Value>) {
         let mut metadata = match uri.path().rsplit('/').next() {
             Some("state-wan-ks-1") => json!({ "creationTimestamp": "2030-01-01T00:00:00Z" }),
             Some("state-wan-ks-2") => json!({ "creationTimestamp": "2030-01-03T00:00:00Z" }),
@@ -241,8 +262,8 @@ mod tests {
                 "deletionTimestamp": "2030-01-04T00:00:00Z",
             }),
             _ => {
-                let refusal = json!({ "status": "Failure", "code": 404, "reason": "NotFound" });
-                return (StatusCode::NOT_FOUND, Json(refusal));
+                let not_found = json!({ "status": "Failure", "code": 404, "reason": "NotFound" });
+                return (StatusCode::NOT_FOUND, Json(not_found));
             }
         };
         metadata["labels"] = json!(labels::key_servers("wan"));
@@ -250,13 +271,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn volumes_of_an_earlier_group_tell_how_many_key_servers_it_had() {
-        let router: Router = Router::new().fallback(answer);
+    async fn infers_previous_replica_count_from_retained_volumes() {
+        let router: Router = Router::new().fallback(handle_request);
         let client = Client::new(router, "default");
-        let made: Time = serde_json::from_value(json!("2030-01-02T00:00:00Z")).expect("a time");
-        for (made_before, expected) in [(Some(&made), 2), (None, 3)] {
-            let kept = kept_volumes(&client, "default", "wan", made_before).await;
-            assert_eq!(kept.ok(), Some(expected));
+        let created: Time = serde_json::from_value(json!("2030-01-02T00:00:00Z")).expect("a time");
+        for (created_before, expected) in [(Some(&created), 2), (None, 3)] {
+            let retained = retained_volume_count(&client, "default", "wan", created_before).await;
+            assert_eq!(retained.ok(), Some(expected));
         }
     }
 }

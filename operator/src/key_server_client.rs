@@ -12,102 +12,106 @@ use crds::admin::client::Client;
 use crds::admin::status::ServerStatus;
 use futures::future::join_all;
 use operator_core::key_server::build::ADMIN_PORT;
-use operator_core::key_server::observed::{Observed, PodState, PodView};
+use operator_core::key_server::observed::{ObservedKeyServers, PodState, PodView};
 use operator_core::names;
 use runtime::pem;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::sync::Mutex;
 
-use crate::ca::{Authorities, Authority, GroupAuthorities, Purpose};
+use crate::ca::{Ca, CaStore, CertificateUsage, GroupCas};
 use crate::error::Error;
 
 /// Lifetime of the operator's client certificate for a group's key servers.
-const LIFE: Duration = Duration::from_secs(24 * 3600);
+const CLIENT_CERT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Age at which the client certificate is replaced.
-const USE: Duration = Duration::from_secs(12 * 3600);
+const CLIENT_CERT_RENEW_AFTER: Duration = Duration::from_secs(12 * 3600);
 /// Timeout for the TCP connection and, separately, for the TLS handshake.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a status request.
-const QUESTION: Duration = Duration::from_secs(4);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a write request, which must be committed by a Raft majority.
-const CHANGE: Duration = Duration::from_secs(15);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Creates admin API clients and caches their TLS credentials. Clones share the cache.
 #[derive(Clone)]
-pub struct KeyServers {
-    authorities: Authorities,
+pub struct KeyServerConnector {
+    ca_store: CaStore,
     credentials: Arc<Mutex<HashMap<(String, String), Credentials>>>,
 }
 
 struct Credentials {
     tls: Arc<ClientConfig>,
-    authorities: Arc<GroupAuthorities>,
-    made: Instant,
+    cas: Arc<GroupCas>,
+    issued_at: Instant,
 }
 
 /// Admin API client for the key servers of one group.
-pub struct Dialled {
+pub struct KeyServerClient {
     tls: Arc<ClientConfig>,
     namespace: String,
     group: String,
 }
 
-impl KeyServers {
+impl KeyServerConnector {
     /// Creates a connector that issues its client certificates from the CAs in `ca_store`.
-    pub fn new(authorities: Authorities) -> Self {
+    pub fn new(ca_store: CaStore) -> Self {
         Self {
-            authorities,
+            ca_store,
             credentials: Arc::default(),
         }
     }
 
     /// Returns a client for the key servers of a group. Fails if the group has no CAs or a client
     /// certificate cannot be issued.
-    pub async fn of(&self, namespace: &str, group: &str) -> Result<Dialled, Error> {
-        let authorities = self.authorities.get(namespace, group).await?;
+    pub async fn for_group(&self, namespace: &str, group: &str) -> Result<KeyServerClient, Error> {
+        let cas = self.ca_store.get(namespace, group).await?;
         let key = (namespace.to_owned(), group.to_owned());
-        let mut known = self.credentials.lock().await;
-        let usable = known.get(&key).filter(|credentials| {
-            Arc::ptr_eq(&credentials.authorities, &authorities)
-                && runtime::clock::now().duration_since(credentials.made) < USE
+        let mut cache = self.credentials.lock().await;
+        let usable = cache.get(&key).filter(|credentials| {
+            Arc::ptr_eq(&credentials.cas, &cas)
+                && runtime::clock::now().duration_since(credentials.issued_at)
+                    < CLIENT_CERT_RENEW_AFTER
         });
         let tls = match usable {
             Some(credentials) => credentials.tls.clone(),
             None => {
-                let tls = client_config(&authorities.tls)
+                let tls = client_config(&cas.tls)
                     .map_err(|error| Error::Credentials(error.to_string()))?;
-                let made = Credentials {
+                let issued = Credentials {
                     tls: tls.clone(),
-                    authorities,
-                    made: runtime::clock::now(),
+                    cas,
+                    issued_at: runtime::clock::now(),
                 };
-                known.insert(key, made);
+                cache.insert(key, issued);
                 tls
             }
         };
-        Ok(Dialled {
+        Ok(KeyServerClient {
             tls,
             namespace: namespace.to_owned(),
             group: group.to_owned(),
         })
     }
 
-    pub async fn forget(&self, namespace: &str, group: &str) {
+    pub async fn remove_credentials(&self, namespace: &str, group: &str) {
         let key = (namespace.to_owned(), group.to_owned());
         self.credentials.lock().await.remove(&key);
     }
 }
 
-impl Dialled {
+impl KeyServerClient {
     /// Queries the status of each running pod. Returns the responses keyed by ordinal, omitting
     /// pods that do not respond.
-    pub async fn statuses(&self, pods: &BTreeMap<usize, PodView>) -> BTreeMap<usize, ServerStatus> {
-        let questions = pods.iter().filter_map(|(ordinal, pod)| {
+    pub async fn fetch_statuses(
+        &self,
+        pods: &BTreeMap<usize, PodView>,
+    ) -> BTreeMap<usize, ServerStatus> {
+        let requests = pods.iter().filter_map(|(ordinal, pod)| {
             if pod.state == PodState::NotRunning {
                 return None;
             }
-            let client = self.client(*ordinal, pod)?.with_timeout(QUESTION);
+            let client = self.pod_client(*ordinal, pod)?.with_timeout(STATUS_TIMEOUT);
             Some(async move {
                 match client.status().await {
                     Ok(status) if status.name == pod.name => Some((*ordinal, status)),
@@ -116,7 +120,7 @@ impl Dialled {
                     Err(error) => {
                         tracing::debug!(
                             pod = pod.name,
-                            error = runtime::causes(&error),
+                            error = runtime::error_chain(&error),
                             "key server status request failed"
                         );
                         None
@@ -124,32 +128,36 @@ impl Dialled {
                 }
             })
         });
-        join_all(questions).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Returns the ordinal of the primary and a client for it, if a primary responded.
-    pub fn primary(&self, observed: &Observed) -> Option<(usize, Client)> {
+    pub fn primary(&self, observed: &ObservedKeyServers) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
-        Some((ordinal, self.client(ordinal, observed.pods.get(&ordinal)?)?))
+        Some((
+            ordinal,
+            self.pod_client(ordinal, observed.pods.get(&ordinal)?)?,
+        ))
     }
 
     /// Returns a client for one pod, with the timeout for write requests.
-    pub fn client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
+    pub fn pod_client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
         let host = names::host(&self.group, &self.namespace, ordinal);
         let name = ServerName::try_from(host).ok()?;
         Some(
             Client::new(vec![address.to_string()], self.tls.clone())
                 .with_server_name(name)
-                .with_connect_timeout(CONNECT)
-                .with_timeout(CHANGE),
+                .with_connect_timeout(CONNECT_TIMEOUT)
+                .with_timeout(WRITE_TIMEOUT),
         )
     }
 }
 
-fn client_config(authority: &Authority) -> anyhow::Result<Arc<ClientConfig>> {
-    let (chain, key) = authority.certify_operator(Vec::new(), Purpose::Client, LIFE)?;
-    let trusted = pem::certificates(authority.certificate().as_bytes(), "tls.crt")?;
-    let config = runtime::tls::client_trusting(trusted)?.with_client_auth_cert(chain, key)?;
+fn client_config(ca: &Ca) -> anyhow::Result<Arc<ClientConfig>> {
+    let (chain, key) =
+        ca.issue_operator_certificate(Vec::new(), CertificateUsage::Client, CLIENT_CERT_LIFETIME)?;
+    let trusted = pem::certificates(ca.certificate().as_bytes(), "tls.crt")?;
+    let config = runtime::tls::client_builder(trusted)?.with_client_auth_cert(chain, key)?;
     Ok(Arc::new(config))
 }

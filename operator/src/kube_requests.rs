@@ -9,59 +9,63 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::error::{Doing as _, Error};
+use crate::error::{ApiContext as _, Error};
 
 /// A statically typed Kubernetes resource, either the full object or only its metadata.
-pub trait Kind:
+pub trait StaticResource:
     Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
 {
 }
 
-impl<K> Kind for K where
+impl<K> StaticResource for K where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
 {
 }
 
 /// A namespace-scoped Kubernetes resource.
-pub trait Namespaced: Kind<Scope = NamespaceResourceScope> {}
+pub trait NamespacedResource: StaticResource<Scope = NamespaceResourceScope> {}
 
-impl<K: Kind<Scope = NamespaceResourceScope>> Namespaced for K {}
+impl<K: StaticResource<Scope = NamespaceResourceScope>> NamespacedResource for K {}
 
 /// Fetches an object from the API server, or returns `None` if it does not exist. `kind` names the
 /// object in error messages.
-pub(crate) async fn read<K: Namespaced>(
+pub(crate) async fn read<K: NamespacedResource>(
     client: &Client,
-    noun: &str,
+    kind: &str,
     namespace: &str,
     name: &str,
 ) -> Result<Option<K>, Error> {
     let api: Api<K> = Api::namespaced(client.clone(), namespace);
     let found = api.get_opt(name).await;
-    found.doing(|| format!("read {noun} {namespace}/{name}"))
+    found.api_context(|| format!("read {kind} {namespace}/{name}"))
 }
 
 /// Like [`read`], but fetches only the object's metadata.
-pub(crate) async fn read_metadata<K: Namespaced>(
+pub(crate) async fn read_metadata<K: NamespacedResource>(
     client: &Client,
-    noun: &str,
+    kind: &str,
     namespace: &str,
     name: &str,
 ) -> Result<Option<ObjectMeta>, Error> {
     let api: Api<K> = Api::namespaced(client.clone(), namespace);
     let found = api.get_metadata_opt(name).await;
-    let found = found.doing(|| format!("read {noun} {namespace}/{name}"))?;
+    let found = found.api_context(|| format!("read {kind} {namespace}/{name}"))?;
     Ok(found.map(|found| found.metadata))
 }
 
 /// Updates an object with a JSON merge patch (RFC 7396).
-pub(crate) async fn merge<K: Kind>(api: &Api<K>, name: &str, patch: Value) -> kube::Result<K> {
+pub(crate) async fn merge_patch<K: StaticResource>(
+    api: &Api<K>,
+    name: &str,
+    patch: Value,
+) -> kube::Result<K> {
     let parameters = PatchParams::default();
     api.patch(name, &parameters, &Patch::Merge(patch)).await
 }
 
 /// Deletes the object with this `uid`. Also succeeds if the object is already gone or was recreated
 /// with another UID.
-pub(crate) async fn delete<K: Kind>(
+pub(crate) async fn delete<K: StaticResource>(
     api: &Api<K>,
     name: &str,
     uid: Option<String>,

@@ -17,9 +17,9 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout, timeout_at};
 use crate::{kube_requests, status};
 
 /// Maximum interval between attempts to acquire or renew the Lease.
-const PERIOD: Duration = Duration::from_secs(2);
+const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Upper limit on the timeout of one acquire, renew or release attempt.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A leader election lock, backed by a Lease in the operator's namespace.
 pub struct KubernetesLease {
@@ -28,13 +28,13 @@ pub struct KubernetesLease {
     /// Time for which the Lease is valid after a renewal.
     duration: Duration,
     /// Timeout of one acquire, renew or release attempt.
-    patience: Duration,
+    request_timeout: Duration,
     /// Timer for attempts to acquire or renew the Lease.
-    questions: Interval,
+    ticker: Interval,
     /// The last observed resource version of the Lease, and when it was first observed.
-    seen: Option<(Option<String>, Instant)>,
+    observed: Option<(Option<String>, Instant)>,
     /// Start time of the last successful renewal; `None` while this replica is not the leader.
-    renewed: Option<Instant>,
+    renewed_at: Option<Instant>,
 }
 
 impl KubernetesLease {
@@ -44,33 +44,35 @@ impl KubernetesLease {
     pub fn new(client: Client, namespace: &str, identity: &str, seconds: u32) -> Self {
         let duration = Duration::from_secs(seconds.into());
         // Try at least five times per lease duration, so that one failure does not lose the Lease.
-        let mut questions = interval(PERIOD.min(duration / 5));
-        questions.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(MAX_RENEW_INTERVAL.min(duration / 5));
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             leases: Api::namespaced(client, namespace),
             identity: identity.to_owned(),
             duration,
-            patience: PATIENCE.min(duration / 3),
-            questions,
-            seen: None,
-            renewed: None,
+            request_timeout: MAX_REQUEST_TIMEOUT.min(duration / 3),
+            ticker,
+            observed: None,
+            renewed_at: None,
         }
     }
 
     /// Waits until this replica gains or loses leadership, and returns whether it is now the
     /// leader.
-    pub async fn changed(&mut self) -> bool {
+    pub async fn leadership_changed(&mut self) -> bool {
         loop {
-            let before = self.renewed;
-            self.renewed = match before {
-                None => self.answer().await,
+            let before = self.renewed_at;
+            self.renewed_at = match before {
+                None => self.acquire_or_renew().await,
                 // Step down when the Lease expires, even if a request is pending, because another
                 // replica may take over then.
-                Some(renewed) => timeout_at((renewed + self.duration).into(), self.answer())
-                    .await
-                    .unwrap_or_default(),
+                Some(renewed) => {
+                    timeout_at((renewed + self.duration).into(), self.acquire_or_renew())
+                        .await
+                        .unwrap_or_default()
+                }
             };
-            let held = self.renewed.is_some();
+            let held = self.renewed_at.is_some();
             if held != before.is_some() {
                 return held;
             }
@@ -79,14 +81,14 @@ impl KubernetesLease {
 
     /// Releases the Lease, so that another replica can take over without waiting for it to expire.
     pub async fn release(&mut self) {
-        if self.renewed.take().is_none() {
+        if self.renewed_at.take().is_none() {
             return;
         }
         // Use the version of the last renewal as a precondition, because another replica may hold
         // the Lease by now.
-        let version = self.seen.take().and_then(|(version, _)| version);
-        let releasing = give_up(&self.leases, &self.identity, version);
-        match timeout(self.patience, releasing).await {
+        let version = self.observed.take().and_then(|(version, _)| version);
+        let releasing = release_if_holder(&self.leases, &self.identity, version);
+        match timeout(self.request_timeout, releasing).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot release the lease; it will expire");
@@ -97,15 +99,15 @@ impl KubernetesLease {
 
     /// Tries to acquire or renew the Lease until the API server gives a definite result. Returns
     /// the start time of that attempt if this replica holds the Lease.
-    async fn answer(&mut self) -> Option<Instant> {
+    async fn acquire_or_renew(&mut self) -> Option<Instant> {
         loop {
-            self.questions.tick().await;
-            let begun = runtime::clock::now();
-            match timeout(self.patience, self.ask()).await {
-                Ok(Ok(held)) => return held.then_some(begun),
+            self.ticker.tick().await;
+            let started = runtime::clock::now();
+            match timeout(self.request_timeout, self.try_acquire_or_renew()).await {
+                Ok(Ok(held)) => return held.then_some(started),
                 // Another replica acquired the Lease first.
                 Ok(Err(kube::Error::Api(status)))
-                    if status.code == 409 && self.renewed.is_none() =>
+                    if status.code == 409 && self.renewed_at.is_none() =>
                 {
                     return None;
                 }
@@ -118,7 +120,7 @@ impl KubernetesLease {
     }
 
     /// Renews the Lease, or acquires it if it is free. Returns whether this replica now holds it.
-    async fn ask(&mut self) -> Result<bool, kube::Error> {
+    async fn try_acquire_or_renew(&mut self) -> Result<bool, kube::Error> {
         let lease = match self.leases.get_opt(rbac::LEASE).await? {
             Some(lease) => lease,
             None => {
@@ -129,14 +131,14 @@ impl KubernetesLease {
         };
         let now = runtime::clock::now();
         let version = lease.resource_version();
-        let since = match &self.seen {
+        let since = match &self.observed {
             Some((seen, since)) if *seen == version => *since,
             _ => now,
         };
-        self.seen = Some((version.clone(), since));
+        self.observed = Some((version.clone(), since));
         let spec = lease.spec.unwrap_or_default();
-        let ours = spec.holder_identity.as_ref() == Some(&self.identity);
-        if !ours && !is_free(&spec, now.saturating_duration_since(since)) {
+        let is_holder = spec.holder_identity.as_ref() == Some(&self.identity);
+        if !is_holder && !is_free(&spec, now.saturating_duration_since(since)) {
             return Ok(false);
         }
         let time = Some(MicroTime(status::now().0));
@@ -144,34 +146,35 @@ impl KubernetesLease {
         let spec = coordination::LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from(self.duration.as_secs()).ok(),
-            acquire_time: if ours {
+            acquire_time: if is_holder {
                 spec.acquire_time.clone()
             } else {
                 time.clone()
             },
             renew_time: time,
-            lease_transitions: Some(transitions.saturating_add(i32::from(!ours))),
+            lease_transitions: Some(transitions.saturating_add(i32::from(!is_holder))),
             ..spec
         };
         // Include the resource version, so that only one of two competing replicas succeeds.
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": spec });
-        let written = kube_requests::merge(&self.leases, rbac::LEASE, patch).await?;
-        self.seen = Some((written.resource_version(), now));
+        let written = kube_requests::merge_patch(&self.leases, rbac::LEASE, patch).await?;
+        self.observed = Some((written.resource_version(), now));
         Ok(true)
     }
 }
 
 /// Returns whether the Lease has no holder or has expired after going without an update for
 /// `unchanged_for`.
-fn is_free(spec: &coordination::LeaseSpec, silent: Duration) -> bool {
+fn is_free(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
     let holder = spec.holder_identity.as_deref().unwrap_or_default();
     let seconds = spec.lease_duration_seconds.unwrap_or_default();
-    holder.is_empty() || silent >= Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
+    holder.is_empty()
+        || unchanged_for >= Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
 
 /// Releases the Lease that `identity` held at `version`, unless another replica has acquired it
 /// since.
-async fn give_up(
+async fn release_if_holder(
     leases: &Api<coordination::Lease>,
     identity: &str,
     version: Option<String>,
@@ -200,7 +203,7 @@ async fn clear_holder(
         "metadata": { "resourceVersion": version },
         "spec": { "holderIdentity": null },
     });
-    kube_requests::merge(leases, rbac::LEASE, patch)
+    kube_requests::merge_patch(leases, rbac::LEASE, patch)
         .await
         .map(drop)
 }
@@ -219,21 +222,21 @@ mod tests {
 
     /// Returns a client for a fake API server with one Lease. Requests hang while `unresponsive` is
     /// true.
-    fn server(silent: &watch::Sender<bool>) -> Client {
-        let silent = silent.subscribe();
+    fn fake_client(unresponsive: &watch::Sender<bool>) -> Client {
+        let unresponsive = unresponsive.subscribe();
         // The Lease's resource version and spec.
         let state = Arc::new(Mutex::new((1_u64, json!({}))));
-        let answer = move |method: Method, body: Bytes| {
-            let (state, mut silent) = (state.clone(), silent.clone());
+        let handler = move |method: Method, body: Bytes| {
+            let (state, mut unresponsive) = (state.clone(), unresponsive.clone());
             async move {
-                drop(silent.wait_for(|silent| !*silent).await);
+                drop(unresponsive.wait_for(|unresponsive| !*unresponsive).await);
                 let mut state = state.lock().expect("no panic");
                 if method == Method::PATCH {
                     let patch: Value = serde_json::from_slice(&body).expect("JSON");
                     let version = patch["metadata"]["resourceVersion"].as_str();
                     if version != Some(state.0.to_string().as_str()) {
-                        let refusal = json!({ "status": "Failure", "code": 409 });
-                        return (StatusCode::CONFLICT, Json(refusal));
+                        let conflict = json!({ "status": "Failure", "code": 409 });
+                        return (StatusCode::CONFLICT, Json(conflict));
                     }
                     state.0 += 1;
                     for (field, value) in patch["spec"].as_object().expect("fields") {
@@ -247,48 +250,52 @@ mod tests {
                 (StatusCode::OK, Json(lease))
             }
         };
-        let router: Router = Router::new().fallback(answer);
+        let router: Router = Router::new().fallback(handler);
         Client::new(router, "default")
     }
 
-    async fn told(lease: &mut KubernetesLease) -> bool {
-        timeout(Duration::from_secs(30), lease.changed())
+    async fn next_leadership_change(lease: &mut KubernetesLease) -> bool {
+        timeout(Duration::from_secs(30), lease.leadership_changed())
             .await
             .expect("leadership changes within the timeout")
     }
 
     #[tokio::test]
-    async fn a_replica_stops_acting_when_its_lease_ends_even_if_the_api_server_never_answers() {
-        let silent = watch::Sender::new(false);
-        let mut lease = KubernetesLease::new(server(&silent), "getvpn-system", "one", 1);
-        assert!(told(&mut lease).await);
-        silent.send_replace(true);
-        assert!(!told(&mut lease).await);
+    async fn leader_steps_down_on_expiry_when_api_server_hangs() {
+        let unresponsive = watch::Sender::new(false);
+        let mut lease = KubernetesLease::new(fake_client(&unresponsive), "getvpn-system", "one", 1);
+        assert!(next_leadership_change(&mut lease).await);
+        unresponsive.send_replace(true);
+        assert!(!next_leadership_change(&mut lease).await);
         // No other replica acquired the Lease, so this replica regains it.
-        silent.send_replace(false);
-        assert!(told(&mut lease).await);
+        unresponsive.send_replace(false);
+        assert!(next_leadership_change(&mut lease).await);
     }
 
     #[tokio::test]
-    async fn a_lease_that_is_given_up_is_taken_without_waiting_for_its_end() {
-        let silent = watch::Sender::new(false);
-        let client = server(&silent);
-        let of = |identity| KubernetesLease::new(client.clone(), "getvpn-system", identity, 300);
-        let (mut one, mut other) = (of("one"), of("other"));
-        assert!(told(&mut one).await);
-        assert_eq!(other.ask().await.ok(), Some(false));
+    async fn released_lease_is_acquired_before_expiry() {
+        let unresponsive = watch::Sender::new(false);
+        let client = fake_client(&unresponsive);
+        let lease_for =
+            |identity| KubernetesLease::new(client.clone(), "getvpn-system", identity, 300);
+        let (mut one, mut other) = (lease_for("one"), lease_for("other"));
+        assert!(next_leadership_change(&mut one).await);
+        assert_eq!(other.try_acquire_or_renew().await.ok(), Some(false));
         // Simulate a renewal by the same replica whose response `one` never received.
-        let mut late = of("one");
-        assert!(told(&mut late).await);
+        let mut late = lease_for("one");
+        assert!(next_leadership_change(&mut late).await);
         one.release().await;
-        assert!(told(&mut other).await);
+        assert!(next_leadership_change(&mut other).await);
         // Releasing must not clear a Lease that another replica now holds.
         late.release().await;
-        assert_eq!(of("third").ask().await.ok(), Some(false));
+        assert_eq!(
+            lease_for("third").try_acquire_or_renew().await.ok(),
+            Some(false)
+        );
     }
 
     #[test]
-    fn a_lease_is_taken_from_a_replica_that_was_silent_for_as_long_as_it_lasts() {
+    fn lease_is_free_after_duration_without_renewal() {
         let held = coordination::LeaseSpec {
             holder_identity: Some("one".to_owned()),
             lease_duration_seconds: Some(15),

@@ -7,24 +7,24 @@ use std::sync::{Arc, PoisonError, RwLock};
 use crds::admin::status::MemberRow;
 
 /// Registered members, keyed by lowercase host name.
-pub type Rows = BTreeMap<String, MemberRow>;
+pub type MemberRows = BTreeMap<String, MemberRow>;
 
 /// Member lists, keyed by namespace and group name.
-type ByGroup = HashMap<(String, String), Arc<Rows>>;
+type RowsByGroup = HashMap<(String, String), Arc<MemberRows>>;
 
 /// The latest member list of each group. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Observations {
-    rows: Arc<RwLock<ByGroup>>,
+pub struct MemberLists {
+    rows: Arc<RwLock<RowsByGroup>>,
 }
 
-impl Observations {
+impl MemberLists {
     /// Stores a group's member list, or clears it with `None` if no key server could be queried.
     /// Returns whether the set of members, or of members with missed rekeys, changed.
-    pub fn put(&self, namespace: &str, group: &str, rows: Option<Arc<Rows>>) -> bool {
+    pub fn update(&self, namespace: &str, group: &str, rows: Option<Arc<MemberRows>>) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);
-        let digest = |rows: &Rows| {
+        let digest = |rows: &MemberRows| {
             rows.iter()
                 .map(|(name, row)| (name.clone(), row.missed_rekeys > 0))
                 .collect::<Vec<_>>()
@@ -37,7 +37,7 @@ impl Observations {
     }
 
     /// Returns a group's member list, or `None` if no key server could be queried.
-    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<Rows>> {
+    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<MemberRows>> {
         let key = (namespace.to_owned(), group.to_owned());
         let all = self.rows.read().unwrap_or_else(PoisonError::into_inner);
         all.get(&key).cloned()

@@ -5,7 +5,7 @@ use runtime::message::Message;
 use runtime::message::Severity::{Info, Warning};
 
 /// Returns the catalog entry for an Event reason.
-pub(crate) fn of(reason: Reason) -> &'static Message {
+pub(crate) fn for_reason(reason: Reason) -> &'static Message {
     match reason {
         Reason::GroupStalled => &GROUP_STALLED,
         Reason::MigrationFailed => &MIGRATION_FAILED,

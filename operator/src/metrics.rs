@@ -11,13 +11,13 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use runtime::message::Counts;
+use runtime::message::EventCountCollector;
 
 use crate::error::Error;
 use crate::messages;
 
 /// The resource kinds that the operator reconciles.
-const KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
+const RECONCILED_KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct KindLabel {
@@ -63,7 +63,7 @@ struct FlowLabel {
 }
 
 /// Seconds after its last packet for which an unencrypted flow is still counted.
-const RECENT_SECONDS: i64 = 300;
+const FLOW_WINDOW_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.
 #[derive(Clone, Debug)]
@@ -78,8 +78,8 @@ pub struct Metrics {
     pub status_writes: Family<KindLabel, Counter>,
     pub certificates: Counter,
     /// Number of policies pushed to key servers.
-    pub policies: Counter,
-    pub steps: Family<StepLabel, Counter>,
+    pub policies_pushed: Counter,
+    pub rollout_steps: Family<StepLabel, Counter>,
     /// Number of pods reviewed by the webhook, by decision.
     pub injections: Family<DecisionLabel, Counter>,
     /// Time that the webhook takes to review one pod.
@@ -90,7 +90,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// Creates the metrics and their registry. `register_extra` can register additional metrics.
-    pub fn new(more: impl FnOnce(&mut Registry)) -> (Self, Arc<Registry>) {
+    pub fn new(register_extra: impl FnOnce(&mut Registry)) -> (Self, Arc<Registry>) {
         let mut registry = Registry::with_prefix("getvpn_operator");
         let metrics = Self {
             leader: Gauge::default(),
@@ -101,14 +101,14 @@ impl Metrics {
             applies: Family::default(),
             status_writes: Family::default(),
             certificates: Counter::default(),
-            policies: Counter::default(),
-            steps: Family::default(),
+            policies_pushed: Counter::default(),
+            rollout_steps: Family::default(),
             injections: Family::default(),
             injection_seconds: Histogram::new(exponential_buckets(0.000_1, 2.0, 14)),
             enrolments: Family::default(),
             unencrypted_flows: Family::default(),
         };
-        metrics.begin_with_zeros();
+        metrics.initialize_series();
         registry.register(
             "injections",
             "Pods reviewed by the admission webhook, by decision",
@@ -157,12 +157,12 @@ impl Metrics {
         registry.register(
             "policies_programmed",
             "Policies pushed to key servers",
-            metrics.policies.clone(),
+            metrics.policies_pushed.clone(),
         );
         registry.register(
             "rollout_steps",
             "Key server rollout steps executed",
-            metrics.steps.clone(),
+            metrics.rollout_steps.clone(),
         );
         registry.register(
             "unencrypted_flows",
@@ -174,8 +174,8 @@ impl Metrics {
             "Build information of the running binary",
             Info::new(runtime::version::labels()),
         );
-        registry.register_collector(Box::new(Counts(messages::ALL)));
-        more(&mut registry);
+        registry.register_collector(Box::new(EventCountCollector(messages::ALL)));
+        register_extra(&mut registry);
         (metrics, Arc::new(registry))
     }
 
@@ -185,7 +185,7 @@ impl Metrics {
             .iter()
             .filter_map(|it| it.status.as_ref()?.exposure.as_ref());
         let recent = exposures.flat_map(|it| {
-            let since = it.update_time.0.as_second() - RECENT_SECONDS;
+            let since = it.update_time.0.as_second() - FLOW_WINDOW_SECONDS;
             it.flows
                 .iter()
                 .filter(move |flow| flow.last_seen_time.0.as_second() >= since)
@@ -209,9 +209,9 @@ impl Metrics {
 
     /// Initializes the known series to zero. Prometheus would miss the first increment of a series
     /// that starts at 1.
-    fn begin_with_zeros(&self) {
+    fn initialize_series(&self) {
         self.count_flows(&[]);
-        for kind in KINDS {
+        for kind in RECONCILED_KINDS {
             for outcome in std::iter::once("Success").chain(Error::REASONS) {
                 drop(
                     self.reconciles
@@ -221,7 +221,7 @@ impl Metrics {
             drop(self.status_writes.get_or_create(&KindLabel { kind }));
         }
         for step in ["HandOver", "Remove", "Replace"] {
-            drop(self.steps.get_or_create(&StepLabel { step }));
+            drop(self.rollout_steps.get_or_create(&StepLabel { step }));
         }
         for decision in [
             "NotSelected",

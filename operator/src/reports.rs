@@ -11,24 +11,24 @@ use tokio::sync::broadcast;
 
 /// Age at which a report expires. Members report to any replica every minute, or every five minutes
 /// once they have reached the leader.
-const AGE: Duration = Duration::from_secs(900);
+const MAX_REPORT_AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
-struct Latest {
+struct ReportTable {
     /// The latest report of each pod, with the time it was received.
     reports: BTreeMap<PodName, (MemberReport, Instant)>,
     /// Time when expired reports were last removed.
-    swept: Option<Instant>,
+    last_sweep: Option<Instant>,
 }
 
 /// The latest report of each pod. Clones share the same map.
 #[derive(Clone, Debug)]
-pub struct Reports {
-    latest: Arc<RwLock<Latest>>,
+pub struct MemberReports {
+    latest: Arc<RwLock<ReportTable>>,
     changed: broadcast::Sender<(String, String)>,
 }
 
-impl Default for Reports {
+impl Default for MemberReports {
     fn default() -> Self {
         Self {
             latest: Arc::default(),
@@ -37,10 +37,10 @@ impl Default for Reports {
     }
 }
 
-impl Reports {
+impl MemberReports {
     /// Stores `report`, and notifies subscribers if it differs from the pod's previous report.
-    pub fn put(&self, pod: PodName, report: MemberReport) {
-        if self.remember(pod.clone(), report, runtime::clock::now()) {
+    pub fn record(&self, pod: PodName, report: MemberReport) {
+        if self.insert(pod.clone(), report, runtime::clock::now()) {
             self.notify((pod.namespace, pod.name));
         }
     }
@@ -53,27 +53,32 @@ impl Reports {
 
     /// Stores `report` and returns whether it differs from the previous report. Also periodically
     /// removes expired reports, which cleans up after deleted pods.
-    fn remember(&self, pod: PodName, report: MemberReport, now: Instant) -> bool {
+    fn insert(&self, pod: PodName, report: MemberReport, now: Instant) -> bool {
         let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
-        let since = |at: Instant| now.saturating_duration_since(at);
-        if latest.swept.is_none_or(|swept| since(swept) > AGE) {
-            latest.reports.retain(|_, (_, at)| since(*at) <= AGE);
-            latest.swept = Some(now);
+        let age_of = |received_at: Instant| now.saturating_duration_since(received_at);
+        if latest
+            .last_sweep
+            .is_none_or(|last_sweep| age_of(last_sweep) > MAX_REPORT_AGE)
+        {
+            latest
+                .reports
+                .retain(|_, (_, received_at)| age_of(*received_at) <= MAX_REPORT_AGE);
+            latest.last_sweep = Some(now);
         }
-        let before = latest.reports.insert(pod, (report.clone(), now));
-        before.is_none_or(|(before, _)| before != report)
+        let previous = latest.reports.insert(pod, (report.clone(), now));
+        previous.is_none_or(|(previous, _)| previous != report)
     }
 
     /// Returns the latest report of a pod, unless it has expired.
     pub fn get(&self, pod: &PodName) -> Option<MemberReport> {
         let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
-        let (report, at) = latest.reports.get(pod)?;
-        let age = runtime::clock::now().saturating_duration_since(*at);
-        (age <= AGE).then(|| report.clone())
+        let (report, received_at) = latest.reports.get(pod)?;
+        let age = runtime::clock::now().saturating_duration_since(*received_at);
+        (age <= MAX_REPORT_AGE).then(|| report.clone())
     }
 
     /// Returns the latest unexpired report of a member pod in `namespace`.
-    pub fn of_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
+    pub fn for_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
         self.get(&PodName {
             namespace: namespace.to_owned(),
             name: pod.name.clone(),
@@ -83,7 +88,7 @@ impl Reports {
 
     /// Subscribes to the namespace and name of each pod whose report changes. A receiver that falls
     /// 1024 events behind gets a `Lagged` error.
-    pub fn changes(&self) -> broadcast::Receiver<(String, String)> {
+    pub fn subscribe(&self) -> broadcast::Receiver<(String, String)> {
         self.changed.subscribe()
     }
 }
@@ -101,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn listeners_hear_of_changes_only() {
-        let reports = Reports::default();
-        let mut changes = reports.changes();
-        reports.put(pod("web-0"), MemberReport::default());
-        reports.put(pod("web-0"), MemberReport::default());
+    fn notifies_only_when_report_changes() {
+        let reports = MemberReports::default();
+        let mut changes = reports.subscribe();
+        reports.record(pod("web-0"), MemberReport::default());
+        reports.record(pod("web-0"), MemberReport::default());
         assert_eq!(
             changes.try_recv().ok(),
             Some(("wan".to_owned(), "web-0".to_owned()))
@@ -115,15 +120,15 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_are_gone_are_forgotten() {
-        let (reports, start) = (Reports::default(), Instant::now());
-        let hear = |name: &str, seconds: u64| {
-            let at = start + Duration::from_secs(seconds);
-            reports.remember(pod(name), MemberReport::default(), at);
+    fn removes_expired_reports() {
+        let (reports, start) = (MemberReports::default(), Instant::now());
+        let receive = |name: &str, seconds: u64| {
+            let received_at = start + Duration::from_secs(seconds);
+            reports.insert(pod(name), MemberReport::default(), received_at);
         };
-        hear("gone", 0);
+        receive("gone", 0);
         for minute in 0..=20 {
-            hear("stays", 60 * minute);
+            receive("stays", 60 * minute);
         }
         let latest = reports.latest.read().expect("lock is not poisoned");
         assert_eq!(latest.reports.keys().collect::<Vec<_>>(), [&pod("stays")]);

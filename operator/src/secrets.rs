@@ -8,48 +8,44 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::key_server::build::meta;
+use operator_core::key_server::build::object_meta;
 use operator_core::key_server::build::secrets::{
-    self, IKE_CHAIN, IKE_KEY, Pem, SEALING_KEY, TLS_CERTIFICATE, TLS_KEY,
+    self, IKE_CHAIN, IKE_KEY, PemCredentials, SEALING_KEY, TLS_CERTIFICATE, TLS_KEY,
 };
-use operator_core::key_server::certificates::{self, Wanted};
-use operator_core::key_server::inputs::{Certificate, Inputs, MOST_REPLICAS};
-use operator_core::key_server::ownership::{self, Foreign};
+use operator_core::key_server::certificates::{self, DesiredCertificate};
+use operator_core::key_server::inputs::{IkeCertificateSource, KeyServerInputs, MAX_REPLICAS};
+use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::pre_shared_keys;
 use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::apply::{Applier, aside, own};
-use crate::ca::secret_text;
+use crate::apply::{Applier, check_ownership, collect_conflicts};
+use crate::ca::secret_string;
 use crate::ca::{
-    Authorities, Authority, AuthorityError, IssueError, Issued, Purpose, Subject, present,
+    Ca, CaError, CaStore, CertificateUsage, IssueError, IssuedCertificate, Subject,
+    inspect_certificate,
 };
-use crate::error::{Doing as _, Error};
-use crate::fetch::CLAIM;
+use crate::error::{ApiContext as _, Error};
+use crate::fetch::CLAIM_DISPLAY_NAME;
 use crate::kube_requests;
 use crate::metrics::Metrics;
 
 /// Creates and renews the Secrets of key servers.
 #[derive(Clone)]
-pub struct Secrets {
+pub struct SecretReconciler {
     client: Client,
     applier: Applier,
-    authorities: Authorities,
+    ca_store: CaStore,
     metrics: Metrics,
 }
 
-impl Secrets {
-    pub fn new(
-        client: Client,
-        applier: Applier,
-        authorities: Authorities,
-        metrics: Metrics,
-    ) -> Self {
+impl SecretReconciler {
+    pub fn new(client: Client, applier: Applier, ca_store: CaStore, metrics: Metrics) -> Self {
         Self {
             client,
             applier,
-            authorities,
+            ca_store,
             metrics,
         }
     }
@@ -60,59 +56,74 @@ impl Secrets {
     ///
     /// Fails if an API request fails, a user-provided Secret is invalid, or the sealing key is
     /// lost.
-    pub async fn ensure(&self, inputs: &Inputs, know_readers: bool) -> Result<Vec<Foreign>, Error> {
+    pub async fn ensure(
+        &self,
+        inputs: &KeyServerInputs,
+        supports_readers: bool,
+    ) -> Result<Vec<ConflictingObject>, Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
-        let authorities = self.authorities.get_or_make(namespace, group).await?;
-        let mut foreign = Vec::new();
-        aside(&mut foreign, self.sealing(inputs).await)?;
+        let cas = self.ca_store.get_or_create(namespace, group).await?;
+        let mut conflicts = Vec::new();
+        collect_conflicts(&mut conflicts, self.ensure_sealing_key(inputs).await)?;
         let (tls, admin) = (certificates::tls(inputs), certificates::admin(inputs));
-        let mut all = vec![
-            (tls, names::tls_secret(group), Purpose::Peer),
-            (admin, names::admin_secret(group), Purpose::Client),
+        let mut tls_secrets = vec![
+            (tls, names::tls_secret(group), CertificateUsage::Peer),
+            (admin, names::admin_secret(group), CertificateUsage::Client),
         ];
-        if know_readers {
+        if supports_readers {
             let reader = certificates::reader(inputs);
-            all.push((reader, names::reader_secret(group), Purpose::Client));
+            tls_secrets.push((
+                reader,
+                names::reader_secret(group),
+                CertificateUsage::Client,
+            ));
         }
-        for (wanted, name, purpose) in all {
-            let done = self.tls(inputs, &authorities.tls, &wanted, &name, purpose);
-            aside(&mut foreign, done.await)?;
+        for (desired, name, usage) in tls_secrets {
+            let ensured = self.ensure_tls_secret(inputs, &cas.tls, &desired, &name, usage);
+            collect_conflicts(&mut conflicts, ensured.await)?;
         }
-        aside(&mut foreign, self.ike(inputs, &authorities.ike).await)?;
-        Ok(foreign)
+        collect_conflicts(
+            &mut conflicts,
+            self.ensure_ike_secret(inputs, &cas.ike).await,
+        )?;
+        Ok(conflicts)
     }
 
     /// Reconciles one TLS certificate Secret, for Raft peers or for an admin API client.
-    async fn tls(
+    async fn ensure_tls_secret(
         &self,
-        inputs: &Inputs,
-        authority: &Authority,
-        wanted: &Wanted,
+        inputs: &KeyServerInputs,
+        ca: &Ca,
+        desired: &DesiredCertificate,
         name: &str,
-        purpose: Purpose,
+        usage: CertificateUsage,
     ) -> Result<(), Error> {
-        let secret = self.read_own(inputs, name).await?;
+        let secret = self.read_owned(inputs, name).await?;
         let entries = secret.as_ref().and_then(|secret| {
             Some((
-                secret_text(secret, TLS_CERTIFICATE)?,
-                secret_text(secret, TLS_KEY)?,
+                secret_string(secret, TLS_CERTIFICATE)?,
+                secret_string(secret, TLS_KEY)?,
             ))
         });
-        let issued = self.current(authority, wanted, entries, purpose, name)?;
-        let pem = Pem {
+        let issued = self.reuse_or_issue(ca, desired, entries, usage, name)?;
+        let pem = PemCredentials {
             certificate: &issued.certificate,
             key: &issued.key,
-            trust: authority.certificate(),
+            trust: ca.certificate(),
         };
-        let object = secrets::for_tls(inputs, name.to_owned(), &pem);
-        let present = secret.as_ref().map(|secret| &secret.metadata);
-        self.applier.ensure(&object, present).await?;
+        let object = secrets::tls_secret(inputs, name.to_owned(), &pem);
+        let existing = secret.as_ref().map(|secret| &secret.metadata);
+        self.applier.ensure(&object, existing).await?;
         Ok(())
     }
 
     /// Returns the resource version of a user-provided Secret without reading its data, or `None`
     /// if it does not exist.
-    pub async fn version(&self, namespace: &str, name: &str) -> Result<Option<String>, Error> {
+    pub async fn resource_version(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<String>, Error> {
         let found =
             kube_requests::read_metadata::<Secret>(&self.client, "Secret", namespace, name).await?;
         Ok(found.and_then(|found| found.resource_version))
@@ -120,112 +131,129 @@ impl Secrets {
 
     /// Reconciles the Secret with the IKE credentials that key servers use to authenticate to
     /// members.
-    async fn ike(&self, inputs: &Inputs, authority: &Authority) -> Result<(), Error> {
+    async fn ensure_ike_secret(&self, inputs: &KeyServerInputs, ca: &Ca) -> Result<(), Error> {
         let namespace = &inputs.namespace;
         let pre_shared_keys = match &inputs.pre_shared_keys {
-            Some(name) => Some(self.pre_shared_keys(namespace, name).await?),
+            Some(name) => Some(self.build_psk_file(namespace, name).await?),
             None => None,
         };
         if inputs.certificate.is_none() && pre_shared_keys.is_none() {
             return Ok(());
         }
         let name = names::ike_secret(&inputs.group);
-        let secret = self.read_own(inputs, &name).await?;
-        let present = secret.as_ref().map(|secret| &secret.metadata);
+        let secret = self.read_owned(inputs, &name).await?;
+        let existing = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
             // Trust the groups' CAs for members in pods, and the user's CAs for other members. If
             // the user provides a key server certificate, the operator's certificate is still
             // issued for key servers that started before that change.
             let mut trust = match certificate {
-                Certificate::Internal => String::new(),
-                Certificate::Secret(given) => self.authorities.of_user(namespace, given).await?,
+                IkeCertificateSource::Internal => String::new(),
+                IkeCertificateSource::Secret(user_secret) => {
+                    self.ca_store
+                        .read_user_ca_bundle(namespace, user_secret)
+                        .await?
+                }
             };
             for group in &inputs.trusted_groups {
                 // Create the CAs here if the group is new and has not been reconciled yet.
-                let theirs = self.authorities.get_or_make(namespace, group).await?;
-                trust.push_str(theirs.ike.certificate());
+                let group_cas = self.ca_store.get_or_create(namespace, group).await?;
+                trust.push_str(group_cas.ike.certificate());
             }
             let entries = secret.as_ref().and_then(|secret| {
                 Some((
-                    secret_text(secret, IKE_CHAIN)?,
-                    secret_text(secret, IKE_KEY)?,
+                    secret_string(secret, IKE_CHAIN)?,
+                    secret_string(secret, IKE_KEY)?,
                 ))
             });
-            let wanted = certificates::ike(inputs);
-            let issued = self.current(authority, &wanted, entries, Purpose::Peer, &name)?;
-            let pem = Pem {
+            let desired = certificates::ike(inputs);
+            let issued =
+                self.reuse_or_issue(ca, &desired, entries, CertificateUsage::Peer, &name)?;
+            let pem = PemCredentials {
                 certificate: &issued.certificate,
                 key: &issued.key,
                 trust: &trust,
             };
-            secrets::ike(inputs, Some(&pem), keys)
+            secrets::ike_secret(inputs, Some(&pem), keys)
         } else {
-            secrets::ike(inputs, None, keys)
+            secrets::ike_secret(inputs, None, keys)
         };
-        self.applier.ensure(&object, present).await?;
+        self.applier.ensure(&object, existing).await?;
         Ok(())
     }
 
     /// Returns the existing certificate, or issues a new one if it is missing or due for renewal.
-    fn current(
+    fn reuse_or_issue(
         &self,
-        authority: &Authority,
-        wanted: &Wanted,
+        ca: &Ca,
+        desired: &DesiredCertificate,
         entries: Option<(Zeroizing<String>, Zeroizing<String>)>,
-        purpose: Purpose,
+        usage: CertificateUsage,
         secret: &str,
-    ) -> Result<Issued, Error> {
+    ) -> Result<IssuedCertificate, Error> {
         let now = runtime::clock::since_epoch();
-        let facts = entries
+        let summary = entries
             .as_ref()
-            .and_then(|(certificate, _)| present(certificate, authority.certificate()));
-        let Some(due) = certificates::due(wanted, facts.as_ref(), now.as_secs()) else {
+            .and_then(|(certificate, _)| inspect_certificate(certificate, ca.certificate()));
+        let Some(due) = certificates::issue_reason(desired, summary.as_ref(), now.as_secs()) else {
             if let Some((certificate, key)) = entries {
-                return Ok(Issued {
+                return Ok(IssuedCertificate {
                     certificate: certificate.to_string(),
                     key,
                 });
             }
-            return Err(issue_error(IssueError::Request(
+            return Err(issue_error(IssueError::InvalidRequest(
                 "the Secret has no private key".to_owned(),
             )));
         };
         tracing::info!(secret, ?due, "issuing certificate");
         self.metrics.certificates.inc();
         let subject = Subject {
-            common_name: wanted.common_name.clone(),
-            unit: wanted.unit.to_owned(),
-            dns_names: wanted.dns_names.clone(),
+            common_name: desired.common_name.clone(),
+            organizational_unit: desired.organizational_unit.to_owned(),
+            dns_names: desired.dns_names.clone(),
         };
-        authority
-            .issue(&subject, purpose, Duration::from_secs(wanted.seconds), now)
-            .map_err(issue_error)
+        ca.issue(
+            &subject,
+            usage,
+            Duration::from_secs(desired.lifetime_seconds),
+            now,
+        )
+        .map_err(issue_error)
     }
 
     /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
     /// volumes exist without the key, because a new key could not decrypt them.
-    async fn sealing(&self, inputs: &Inputs) -> Result<(), Error> {
+    async fn ensure_sealing_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let name = names::sealing_secret(group);
-        if let Some(present) = self.read(namespace, &name).await? {
-            let owned = own("Secret", &meta(inputs, name), &present.metadata);
-            return match owned {
-                Ok(()) => self.keep_with_volumes(inputs, &present.metadata).await,
+        if let Some(existing) = self.read(namespace, &name).await? {
+            let ownership_check =
+                check_ownership("Secret", &object_meta(inputs, name), &existing.metadata);
+            return match ownership_check {
+                Ok(()) => {
+                    self.sync_sealing_key_owner(inputs, &existing.metadata)
+                        .await
+                }
                 // A manually restored Secret may lack the operator's labels. Use it unchanged if it
                 // contains a well-formed key.
-                Err(_) if secret_text(&present, SEALING_KEY).is_some_and(|key| is_key(&key)) => {
+                Err(_)
+                    if secret_string(&existing, SEALING_KEY)
+                        .is_some_and(|key| is_valid_sealing_key(&key)) =>
+                {
                     Ok(())
                 }
                 Err(error) => Err(error),
             };
         }
-        for ordinal in 0..MOST_REPLICAS {
+        for ordinal in 0..MAX_REPLICAS {
             let claim = names::volume_claim(group, ordinal);
-            let found = kube_requests::read(&self.client, CLAIM, namespace, &claim).await?;
+            let found =
+                kube_requests::read(&self.client, CLAIM_DISPLAY_NAME, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
                 claim.metadata.deletion_timestamp.is_none()
-                    && ownership::is_claim_of(group, &claim.metadata)
+                    && ownership::is_key_server_claim(group, &claim.metadata)
             };
             if found.is_some_and(holds_state) {
                 return Err(Error::Irreplaceable(format!(
@@ -234,7 +262,7 @@ impl Secrets {
             }
         }
         let key = Zeroizing::new(hex::encode(runtime::entropy::bytes::<32>()));
-        let secret = secrets::sealing(inputs, &key);
+        let secret = secrets::sealing_secret(inputs, &key);
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let parameters = PostParams {
             field_manager: Some(operator_core::labels::MANAGER.to_owned()),
@@ -243,24 +271,30 @@ impl Secrets {
         // Treat a conflict as an error too. The next reconcile checks whether the other client's
         // Secret contains a usable key.
         let created = api.create(&parameters, &secret).await.map(drop);
-        created.doing(|| format!("create Secret {namespace}/{name}"))
+        created.api_context(|| format!("create Secret {namespace}/{name}"))
     }
 
     /// Updates the sealing key's owner references to match the volume retention policy, which may
     /// have changed since the key was created. Retained volumes cannot be decrypted without the
     /// key.
-    async fn keep_with_volumes(&self, inputs: &Inputs, present: &ObjectMeta) -> Result<(), Error> {
+    async fn sync_sealing_key_owner(
+        &self,
+        inputs: &KeyServerInputs,
+        existing: &ObjectMeta,
+    ) -> Result<(), Error> {
         let (namespace, name) = (&inputs.namespace, names::sealing_secret(&inputs.group));
-        let wanted = secrets::sealing(inputs, "").metadata.owner_references;
-        if present.owner_references == wanted {
+        let desired = secrets::sealing_secret(inputs, "")
+            .metadata
+            .owner_references;
+        if existing.owner_references == desired {
             return Ok(());
         }
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let patch = json!({ "metadata": {
-            "resourceVersion": present.resource_version,
-            "ownerReferences": wanted,
+            "resourceVersion": existing.resource_version,
+            "ownerReferences": desired,
         } });
-        match kube_requests::merge(&api, &name, patch).await {
+        match kube_requests::merge_patch(&api, &name, patch).await {
             Ok(_) => Ok(()),
             // Some clusters require delete permission to change owner references. Do not block the
             // group because of that.
@@ -274,13 +308,13 @@ impl Secrets {
                 Ok(())
             }
             Err(error) => {
-                Err(error).doing(|| format!("set the owner of Secret {namespace}/{name}"))
+                Err(error).api_context(|| format!("set the owner of Secret {namespace}/{name}"))
             }
         }
     }
 
     /// Builds the key servers' pre-shared key file from the user's Secret.
-    async fn pre_shared_keys(
+    async fn build_psk_file(
         &self,
         namespace: &str,
         name: &str,
@@ -296,7 +330,7 @@ impl Secrets {
             .flatten()
             .map(|(entry, value)| (entry, value.0))
             .collect();
-        let file = pre_shared_keys::file(name, namespace, &entries)
+        let file = pre_shared_keys::render_file(name, namespace, &entries)
             .map_err(|error| Error::UserSecret(error.to_string()));
         for key in entries.into_values() {
             drop(Zeroizing::new(key));
@@ -305,10 +339,18 @@ impl Secrets {
     }
 
     /// Reads a Secret that the operator manages. Fails if a third-party Secret has the name.
-    async fn read_own(&self, inputs: &Inputs, name: &str) -> Result<Option<Secret>, Error> {
+    async fn read_owned(
+        &self,
+        inputs: &KeyServerInputs,
+        name: &str,
+    ) -> Result<Option<Secret>, Error> {
         let found = self.read(&inputs.namespace, name).await?;
         if let Some(secret) = &found {
-            own("Secret", &meta(inputs, name.to_owned()), &secret.metadata)?;
+            check_ownership(
+                "Secret",
+                &object_meta(inputs, name.to_owned()),
+                &secret.metadata,
+            )?;
         }
         Ok(found)
     }
@@ -319,13 +361,13 @@ impl Secrets {
 }
 
 /// Returns whether `text` is a well-formed sealing key: 64 hex digits.
-fn is_key(text: &str) -> bool {
+fn is_valid_sealing_key(text: &str) -> bool {
     let digits = text.trim();
     digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 fn issue_error(error: IssueError) -> Error {
-    Error::Authority(AuthorityError::Issue(error))
+    Error::Ca(CaError::Issue(error))
 }
 
 #[cfg(test)]

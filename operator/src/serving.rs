@@ -25,24 +25,24 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::ca::Purpose;
+use crate::ca::CertificateUsage;
 use crate::cli::Arguments;
 
 /// Lifetime of the serving certificate.
-const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+const CERT_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Interval at which the serving certificate is renewed.
-const RENEWAL: Duration = Duration::from_secs(24 * 3600);
+const RENEW_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Delay before retrying a failed certificate issuance.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub struct Serving {
+pub struct ServingTls {
     /// TLS configuration of the enrolment endpoint.
-    pub tls: watch::Receiver<Arc<ServerConfig>>,
+    pub enrolment_tls: watch::Receiver<Arc<ServerConfig>>,
     /// TLS configuration of the webhook.
     pub webhook_tls: watch::Receiver<Arc<ServerConfig>>,
     /// The CA certificate that clients must trust, in PEM.
-    pub authority: watch::Receiver<Arc<str>>,
+    pub ca_bundle: watch::Receiver<Arc<str>>,
     /// The DNS name and CA fingerprints that members use to verify the enrolment endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
     /// Whether the operator was first installed with a version that restricts groups. See
@@ -51,108 +51,112 @@ pub struct Serving {
 }
 
 /// The TLS configurations and identity built from one read of the CA Secrets.
-struct Made {
-    tls: Arc<ServerConfig>,
+struct ServingCredentials {
+    enrolment_tls: Arc<ServerConfig>,
     webhook_tls: Arc<ServerConfig>,
-    authority: Arc<str>,
+    ca_bundle: Arc<str>,
     identity: Arc<OperatorIdentity>,
     is_restricted: bool,
 }
 
 /// Loads or creates the serving CA, issues the first certificate, and spawns a renewal task on
 /// `tasks`.
-pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> Serving {
+pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> ServingTls {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &arguments.namespace);
     let arguments = arguments.clone();
-    let first = again(&secrets, &arguments).await;
-    let (tls_sender, tls) = watch::channel(first.tls);
+    let first = issue_with_retry(&secrets, &arguments).await;
+    let (tls_sender, enrolment_tls) = watch::channel(first.enrolment_tls);
     let (webhook_sender, webhook_tls) = watch::channel(first.webhook_tls);
-    let (authority_sender, authority) = watch::channel(first.authority);
+    let (ca_bundle_sender, ca_bundle) = watch::channel(first.ca_bundle);
     let (identity_sender, identity) = watch::channel(first.identity);
     tasks.spawn(async move {
         loop {
-            tokio::time::sleep(RENEWAL).await;
-            let made = again(&secrets, &arguments).await;
-            tls_sender.send_replace(made.tls);
-            webhook_sender.send_replace(made.webhook_tls);
-            identity_sender.send_replace(made.identity);
-            authority_sender.send_if_modified(|held| {
-                let differs = *held != made.authority;
-                *held = made.authority;
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            let credentials = issue_with_retry(&secrets, &arguments).await;
+            tls_sender.send_replace(credentials.enrolment_tls);
+            webhook_sender.send_replace(credentials.webhook_tls);
+            identity_sender.send_replace(credentials.identity);
+            ca_bundle_sender.send_if_modified(|current| {
+                let differs = *current != credentials.ca_bundle;
+                *current = credentials.ca_bundle;
                 differs
             });
         }
     });
-    Serving {
-        tls,
+    ServingTls {
+        enrolment_tls,
         webhook_tls,
-        authority,
+        ca_bundle,
         identity,
         is_restricted: first.is_restricted,
     }
 }
 
-async fn again(secrets: &Api<Secret>, arguments: &Arguments) -> Made {
+async fn issue_with_retry(secrets: &Api<Secret>, arguments: &Arguments) -> ServingCredentials {
     loop {
-        match make(secrets, arguments).await {
-            Ok(made) => return made,
+        match issue_credentials(secrets, arguments).await {
+            Ok(credentials) => return credentials,
             Err(error) => {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "cannot create the certificate of the webhook and the enrolment endpoint; retrying"
                 );
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-async fn make(secrets: &Api<Secret>, arguments: &Arguments) -> anyhow::Result<Made> {
-    let found = ca_secrets::ensure(secrets).await?;
-    let authority = found.present;
+async fn issue_credentials(
+    secrets: &Api<Secret>,
+    arguments: &Arguments,
+) -> anyhow::Result<ServingCredentials> {
+    let cas = ca_secrets::ensure(secrets).await?;
+    let ca = cas.current;
     let name = names::service_host(names::ENROLMENT_SERVICE, &arguments.namespace);
     let webhook = names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace);
     let dns_names = vec![name.clone(), webhook];
-    let (chain, key) = authority.certify_operator(dns_names, Purpose::Server, LIFE)?;
-    let tls = ServerConfig::builder_with_provider(runtime::tls::provider())
+    let (chain, key) =
+        ca.issue_operator_certificate(dns_names, CertificateUsage::Server, CERT_LIFETIME)?;
+    let enrolment_tls = ServerConfig::builder_with_provider(runtime::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(chain.clone(), key.clone_key())?;
-    let tls = Arc::new(tls);
+    let enrolment_tls = Arc::new(enrolment_tls);
     let webhook_tls = match &arguments.webhook_client_authority {
-        Some(file) => Arc::new(for_clients_of(file, chain, key)?),
-        None => Arc::clone(&tls),
+        Some(file) => Arc::new(mutual_tls_config(file, chain, key)?),
+        None => Arc::clone(&enrolment_tls),
     };
     let identity = OperatorIdentity {
         name,
-        authorities: [authority.certificate(), &found.next]
+        ca_fingerprints: [ca.certificate(), &cas.next]
             .into_iter()
             .map(fingerprint)
             .collect::<anyhow::Result<_>>()?,
     };
-    Ok(Made {
-        tls,
+    Ok(ServingCredentials {
+        enrolment_tls,
         webhook_tls,
-        authority: Arc::from(authority.certificate()),
+        ca_bundle: Arc::from(ca.certificate()),
         identity: Arc::new(identity),
-        is_restricted: found.is_restricted,
+        is_restricted: cas.is_restricted,
     })
 }
 
 /// Builds a TLS server configuration that requires a client certificate from one of the CAs in
 /// `file`.
-fn for_clients_of(
+fn mutual_tls_config(
     file: &Path,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> anyhow::Result<ServerConfig> {
-    let named = || format!("--webhook-client-authority {}", file.display());
-    let authorities = pem::read_certificates(file).with_context(named)?;
-    let roots = runtime::tls::roots(authorities).with_context(named)?;
+    let flag_context = || format!("--webhook-client-authority {}", file.display());
+    let client_cas = pem::read_certificates(file).with_context(flag_context)?;
+    let roots = runtime::tls::build_root_store(client_cas).with_context(flag_context)?;
     let provider = runtime::tls::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
-        .with_context(named)?;
+        .with_context(flag_context)?;
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)

@@ -8,62 +8,64 @@ use kube::ResourceExt;
 use operator_core::labels::Labels;
 use operator_core::sharing::{self, GroupKey};
 
-use crate::cluster_cache::Stores;
+use crate::cluster_cache::ClusterCache;
 
 /// The label that Kubernetes sets to the name of each namespace.
-const NAME: &str = "kubernetes.io/metadata.name";
+const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Returns the labels of a namespace. With `watchNamespaces`, only its name is known.
-pub(crate) fn namespace_labels(stores: &Stores, name: &str) -> Labels {
-    let namespaces = stores.namespaces.as_ref();
-    match namespaces.and_then(|all| all.get_global(name)) {
+pub(crate) fn namespace_labels(cache: &ClusterCache, name: &str) -> Labels {
+    let namespaces = cache.namespaces.as_ref();
+    match namespaces.and_then(|all| all.get_cluster_scoped(name)) {
         Some(namespace) => namespace.labels().clone(),
-        None => Labels::from([(NAME.to_owned(), name.to_owned())]),
+        None => Labels::from([(NAMESPACE_NAME_LABEL.to_owned(), name.to_owned())]),
     }
 }
 
 /// Returns the group unless it is being deleted.
-pub(crate) fn group(stores: &Stores, key: GroupKey<'_>) -> Option<Arc<GetVpnGroup>> {
-    let group = stores.groups.get(key.namespace, key.name);
+pub(crate) fn find_group(cache: &ClusterCache, key: GroupKey<'_>) -> Option<Arc<GetVpnGroup>> {
+    let group = cache.groups.get(key.namespace, key.name);
     group.filter(|group| group.metadata.deletion_timestamp.is_none())
 }
 
 /// Returns the groups in other namespaces that `members` reference and that allow `namespace`.
-pub(crate) fn groups_for(
-    stores: &Stores,
+pub(crate) fn shared_groups_for(
+    cache: &ClusterCache,
     namespace: &str,
     members: &[Arc<GroupMember>],
 ) -> Vec<Arc<GetVpnGroup>> {
-    let foreign = members.iter().filter(|it| sharing::is_foreign(it));
-    let keys: BTreeSet<_> = foreign.map(|it| GroupKey::of_member(it)).collect();
+    let cross_namespace = members.iter().filter(|it| sharing::is_cross_namespace(it));
+    let keys: BTreeSet<_> = cross_namespace
+        .map(|it| GroupKey::from_member(it))
+        .collect();
     keys.into_iter()
-        .filter(|key| stores.knows(key.namespace))
-        .filter_map(|key| group(stores, key))
-        .filter(|group| allows(stores, group, namespace))
+        .filter(|key| cache.is_namespace_synced(key.namespace))
+        .filter_map(|key| find_group(cache, key))
+        .filter(|group| allows_namespace(cache, group, namespace))
         .collect()
 }
 
-fn allows(stores: &Stores, group: &GetVpnGroup, namespace: &str) -> bool {
-    sharing::allows(group, namespace, &namespace_labels(stores, namespace))
+fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) -> bool {
+    sharing::allows(group, namespace, &namespace_labels(cache, namespace))
 }
 
 /// Returns all GroupMembers whose group satisfies `matches_group`, whether or not the group allows
 /// their namespace.
-pub(crate) fn members_of(
-    stores: &Stores,
-    wanted: impl Fn(GroupKey<'_>) -> bool,
+pub(crate) fn members_referencing(
+    cache: &ClusterCache,
+    matches_group: impl Fn(GroupKey<'_>) -> bool,
 ) -> Vec<Arc<GroupMember>> {
-    let mut members = stores.members.all();
-    members.retain(|member| wanted(GroupKey::of_member(member)));
+    let mut members = cache.members.all();
+    members.retain(|member| matches_group(GroupKey::from_member(member)));
     members
 }
 
 /// Returns the GroupMembers that reference `group` from a namespace that it allows.
-pub(crate) fn allowed_members(stores: &Stores, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
-    let mut members = members_of(stores, |key| key == GroupKey::of(group));
+pub(crate) fn allowed_members(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
+    let mut members = members_referencing(cache, |key| key == GroupKey::from_group(group));
     members.retain(|it| {
-        allows(
-            stores,
+        allows_namespace(
+            cache,
             group,
             it.metadata.namespace.as_deref().unwrap_or_default(),
         )
@@ -73,12 +75,12 @@ pub(crate) fn allowed_members(stores: &Stores, group: &GetVpnGroup) -> Vec<Arc<G
 
 /// Returns the group's own namespace, plus each allowed namespace with a GroupMember that
 /// references the group.
-pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<String> {
-    let key = GroupKey::of(group);
+pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTreeSet<String> {
+    let key = GroupKey::from_group(group);
     let mut namespaces = BTreeSet::new();
     if group.spec.allowed_namespaces.is_some() {
         namespaces.extend(
-            allowed_members(stores, group)
+            allowed_members(cache, group)
                 .iter()
                 .filter_map(|it| it.namespace()),
         );
@@ -89,17 +91,17 @@ pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<Strin
 
 /// Returns the namespaces whose members the key servers admit; `None` if they admit all.
 pub(crate) fn admitted_namespaces(
-    stores: &Stores,
+    cache: &ClusterCache,
     group: &GetVpnGroup,
 ) -> Option<BTreeSet<String>> {
     if !sharing::was_shared(group) {
         return None;
     }
-    let names: BTreeSet<String> = match &stores.namespaces {
+    let names: BTreeSet<String> = match &cache.namespaces {
         Some(all) => all.all().iter().map(|it| it.name_any()).collect(),
-        None => stores.members.namespaces().map(str::to_owned).collect(),
+        None => cache.members.namespaces().map(str::to_owned).collect(),
     };
-    let labels = names.iter().map(|name| namespace_labels(stores, name));
+    let labels = names.iter().map(|name| namespace_labels(cache, name));
     let labels: Vec<Labels> = labels.collect();
     sharing::admitted_namespaces(group, names.iter().map(String::as_str).zip(&labels))
 }

@@ -13,20 +13,20 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
-use crate::kube_requests::Namespaced;
+use crate::error::{ApiContext as _, Error};
+use crate::kube_requests::NamespacedResource;
 use crate::metrics::KindLabel;
 
 /// Writes `status` to `object` if it differs from `current`, and returns whether it was written.
 /// API errors are returned, except for a deleted object or a conflict.
-pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
+pub async fn write<K: NamespacedResource, S: Serialize + PartialEq>(
     context: &Context,
     object: &K,
-    present: Option<&S>,
+    current: Option<&S>,
     status: &S,
     kind: &'static str,
 ) -> Result<bool, Error> {
-    if present == Some(status) {
+    if current == Some(status) {
         return Ok(false);
     }
     let namespace = object.meta().namespace.clone().unwrap_or_default();
@@ -43,7 +43,7 @@ pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
     // Require the current resource version during a migration, because a write from a stale copy
     // would undo a step.
     let migration = &patch["status"]["migration"];
-    if *migration != json!(present)["migration"] || !migration["from"].is_null() {
+    if *migration != json!(current)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
     }
     let parameters = PatchParams::apply(labels::STATUS_MANAGER).force();
@@ -57,14 +57,16 @@ pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
             Ok(true)
         }
         // The object was deleted, modified or recreated.
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(false),
-        Err(error) => Err(error).doing(|| format!("write the status of {kind} {namespace}/{name}")),
+        Err(kube::Error::Api(api_status)) if matches!(api_status.code, 404 | 409) => Ok(false),
+        Err(error) => {
+            Err(error).api_context(|| format!("write the status of {kind} {namespace}/{name}"))
+        }
     }
 }
 
 /// Returns the requeue delay if the object's migration is in progress or [`write()`] may have hit a
 /// conflict.
-pub(crate) fn migration_interval(
+pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,
 ) -> Option<Duration> {

@@ -9,9 +9,9 @@ use http::header::{HeaderValue, USER_AGENT};
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
-use runtime::api_timeout::Patience;
+use runtime::api_timeout::TimeoutLayer;
 use runtime::health::Health;
-use runtime::https::{self, Endpoint, LONGEST_PAUSE};
+use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, Endpoint};
 use runtime::shutdown::Shutdown;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
@@ -20,10 +20,10 @@ use crate::check;
 use crate::cli::{Arguments, Command, Switch};
 use crate::context::Context;
 use crate::controllers;
-use crate::enrolment::{Changes, Feeds};
+use crate::enrolment::{ChangeNotifier, FeedHandle};
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
-use crate::serving::{self, Serving};
+use crate::serving::{self, ServingTls};
 use crate::{crd_discovery, enrolment, webhook};
 
 /// Connection limits of the webhook.
@@ -31,31 +31,31 @@ use crate::{crd_discovery, enrolment, webhook};
 /// The API server reuses connections and closes them after 90 s of idle time (client-go,
 /// `SetTransportDefaults`). It does not retry a review that hits a closing connection, so the idle
 /// timeout here must be longer.
-const WEBHOOK: Endpoint = Endpoint {
+const WEBHOOK_ENDPOINT: Endpoint = Endpoint {
     name: "webhook",
-    most_connections: 256,
-    longest_pause: Duration::from_secs(120),
-    longest_connection: Duration::from_secs(300),
+    max_connections: 256,
+    idle_timeout: Duration::from_secs(120),
+    max_connection_age: Duration::from_secs(300),
 };
 /// Connection limits of the enrolment endpoint, where members long-poll for configuration changes.
-const ENROLMENT: Endpoint = Endpoint {
+const ENROLMENT_ENDPOINT: Endpoint = Endpoint {
     name: "enrolment",
-    most_connections: 4096,
-    longest_pause: LONGEST_PAUSE,
-    longest_connection: Duration::from_secs(330),
+    max_connections: 4096,
+    idle_timeout: DEFAULT_IDLE_TIMEOUT,
+    max_connection_age: Duration::from_secs(330),
 };
 
 /// Time that running reconciles get to finish at shutdown.
-const LAST_WORK: Duration = Duration::from_secs(4);
+const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 /// Timeout for stepping down at shutdown: the reconcile grace period, plus up to 5 s to release the
 /// Lease.
-const ENDING: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the operator until it receives a shutdown signal. Fails if startup fails or a background
 /// task exits.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if arguments.command == Some(Command::Check) {
-        return check::run(&client(&arguments).await?, &arguments).await;
+        return check::run(&create_client(&arguments).await?, &arguments).await;
     }
     let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
     let health = Health::new();
@@ -63,7 +63,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         "watches",
         "waiting for the initial list of all watched resources",
     );
-    let client = client(&arguments).await?;
+    let client = create_client(&arguments).await?;
     tracing::info!(
         version = runtime::version::number(),
         namespace = arguments.namespace,
@@ -76,16 +76,16 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut servers = JoinSet::new();
     let (metrics, registry) = Metrics::new(|_| {});
     let context = Context::start(client, arguments, health.clone(), metrics, &mut tasks);
-    tasks.spawn(count_flows(context.clone()));
+    tasks.spawn(update_flow_metrics(context.clone()));
     servers.spawn(runtime::observability::serve(
         listener,
         health.clone(),
         registry,
         shutdown.clone(),
     ));
-    let stores = context.stores.clone();
+    let cache = context.cache.clone();
     unblock_after(&mut tasks, &health, "watches", async move {
-        stores.ready().await;
+        cache.wait_until_synced().await;
     });
     health.block(
         "definitions",
@@ -94,7 +94,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let client = context.client.clone();
     let namespace = context.arguments.namespace.clone();
     unblock_after(&mut tasks, &health, "definitions", async move {
-        crd_discovery::known(&client, &namespace).await;
+        crd_discovery::wait_until_discovered(&client, &namespace).await;
     });
     health.block(
         "endpoints",
@@ -104,34 +104,43 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         serving = serving::start(&context.client, &context.arguments, &mut tasks) => serving,
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
-    let feeds = endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
+    let feeds = start_endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
     health.unblock("endpoints");
-    let mut acting = tokio::spawn(lead(context.clone(), serving, feeds, shutdown.clone()));
-    let mut ending = shutdown.clone();
-    let ended = tokio::select! {
+    let mut leader_task = tokio::spawn(run_leader_election(
+        context.clone(),
+        serving,
+        feeds,
+        shutdown.clone(),
+    ));
+    let mut shutdown_signal = shutdown.clone();
+    let result = tokio::select! {
         // Check for shutdown first, so that tasks that exit because of it are not reported as
         // failures.
         biased;
-        () = ending.wait() => Ok(()),
-        ended = &mut acting => ended.unwrap_or_else(|error| Err(error.into())),
-        Some(ended) = tasks.join_next() => Err(too_early("a watch", ended)),
-        Some(ended) = servers.join_next() => Err(too_early("an endpoint", ended)),
+        () = shutdown_signal.wait() => Ok(()),
+        result = &mut leader_task => result.unwrap_or_else(|error| Err(error.into())),
+        Some(result) = tasks.join_next() => Err(unexpected_exit_error("a watch", result)),
+        Some(result) = servers.join_next() => Err(unexpected_exit_error("an endpoint", result)),
     };
     trigger.fire();
-    if !acting.is_finished() && tokio::time::timeout(ENDING, &mut acting).await.is_err() {
+    if !leader_task.is_finished()
+        && tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut leader_task)
+            .await
+            .is_err()
+    {
         tracing::warn!(
             "this replica did not stop in time; another replica will take over when the lease expires"
         );
-        acting.abort();
+        leader_task.abort();
     }
     tasks.shutdown().await;
     tracing::info!("operator stopped");
-    ended
+    result
 }
 
 /// Builds the error for a background task that exited unexpectedly.
-fn too_early(task: &str, ended: Result<(), JoinError>) -> anyhow::Error {
-    ended.map_or_else(Into::into, |()| {
+fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::Error {
+    result.map_or_else(Into::into, |()| {
         anyhow::anyhow!("{task} task exited unexpectedly")
     })
 }
@@ -160,57 +169,69 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
 }
 
 /// Keeps the metric of unencrypted flows up to date. Never returns.
-async fn count_flows(context: Context) {
+async fn update_flow_metrics(context: Context) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        context.metrics.count_flows(&context.stores.members.all());
+        context.metrics.count_flows(&context.cache.members.all());
     }
 }
 
 /// Starts the webhook and the enrolment endpoint, which run on every replica. Returns the handles
 /// that the leader needs to serve the feeds.
-async fn endpoints(
+async fn start_endpoints(
     context: &Context,
-    serving: &Serving,
+    serving: &ServingTls,
     shutdown: &Shutdown,
     tasks: &mut JoinSet<()>,
     servers: &mut JoinSet<()>,
-) -> anyhow::Result<Option<(Feeds, Changes)>> {
-    let (arguments, mut for_leader) = (&context.arguments, None);
+) -> anyhow::Result<Option<(FeedHandle, ChangeNotifier)>> {
+    let (arguments, mut feed_inputs) = (&context.arguments, None);
     if arguments.webhook == Switch::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
         let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
         let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
-        servers.spawn(https::serve(WEBHOOK, listener, tls, router, shutdown));
+        servers.spawn(https::serve(
+            WEBHOOK_ENDPOINT,
+            listener,
+            tls,
+            router,
+            shutdown,
+        ));
     }
     if arguments.enrolment == Switch::Enabled {
-        let changes = enrolment::follow(&context.stores, tasks);
-        let feeds = Feeds::default();
-        for_leader = Some((feeds.clone(), changes.clone()));
-        let router = enrolment::router(enrolment::Enrolment {
+        let changes = enrolment::start_change_notifier(&context.cache, tasks);
+        let feeds = FeedHandle::default();
+        feed_inputs = Some((feeds.clone(), changes.clone()));
+        let router = enrolment::router(enrolment::EnrolmentState {
             context: context.clone(),
             identity: serving.identity.clone(),
-            bypass_pods: enrolment::BypassPods::follow(context, &changes, tasks),
+            bypass_pods: enrolment::BypassPodWatches::start(context, &changes, tasks),
             changes,
             feeds,
             pod_events: enrolment::PodEvents::default(),
-            judgements: enrolment::Judgements::default(),
+            review_limiter: enrolment::ReviewLimiter::default(),
             agent_reviews: enrolment::ReviewCache::default(),
-            refusals: Arc::default(),
+            rejection_log_limiter: Arc::default(),
         });
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
-        let (tls, shutdown) = (serving.tls.clone(), shutdown.clone());
-        servers.spawn(https::serve(ENROLMENT, listener, tls, router, shutdown));
+        let (tls, shutdown) = (serving.enrolment_tls.clone(), shutdown.clone());
+        servers.spawn(https::serve(
+            ENROLMENT_ENDPOINT,
+            listener,
+            tls,
+            router,
+            shutdown,
+        ));
     }
-    Ok(for_leader)
+    Ok(feed_inputs)
 }
 
 /// Takes part in leader election until shutdown, and runs the controllers while this replica is the
 /// leader.
-async fn lead(
+async fn run_leader_election(
     context: Context,
-    serving: Serving,
-    feeds: Option<(Feeds, Changes)>,
+    serving: ServingTls,
+    feeds: Option<(FeedHandle, ChangeNotifier)>,
     mut shutdown: Shutdown,
 ) -> anyhow::Result<()> {
     let arguments = &context.arguments;
@@ -218,46 +239,47 @@ async fn lead(
         Switch::Disabled => None,
         Switch::Enabled => Some(KubernetesLease::new(
             // Use a dedicated client, because shared connections may be busy or silently dead.
-            client(arguments).await?,
+            create_client(arguments).await?,
             &arguments.namespace,
             &arguments.pod_name,
             arguments.lease_duration_seconds,
         )),
     };
-    context.stores.ready().await;
-    let mut acting: Option<controllers::Acting> = None;
+    context.cache.wait_until_synced().await;
+    let mut leader_tasks: Option<controllers::LeaderTasks> = None;
     loop {
-        let acts = acting.is_some();
+        let is_leading = leader_tasks.is_some();
         let changed = async {
             match &mut lease {
-                Some(lease) => lease.changed().await,
+                Some(lease) => lease.leadership_changed().await,
                 // Without leader election, this replica is always the leader.
-                None if acts => std::future::pending().await,
+                None if is_leading => std::future::pending().await,
                 None => true,
             }
         };
-        let held = tokio::select! {
+        let is_leader = tokio::select! {
             () = shutdown.wait() => break,
-            held = changed => held,
+            is_leader = changed => is_leader,
         };
-        context.metrics.leader.set(held.into());
-        match (held, acting.take()) {
+        context.metrics.leader.set(is_leader.into());
+        match (is_leader, leader_tasks.take()) {
             (true, None) => {
                 tracing::info!("this replica is the leader");
-                let started = acting.insert(controllers::start(&context, &serving, &shutdown));
+                let started =
+                    leader_tasks.insert(controllers::start(&context, &serving, &shutdown));
                 if let Some((feeds, changes)) = feeds.clone() {
                     started.spawn(feeds.serve(context.clone(), changes));
                 }
             }
             (false, Some(running)) => {
                 tracing::warn!("this replica is not the leader any more");
-                running.stop().await;
+                running.abort().await;
             }
-            (_, unchanged) => acting = unchanged,
+            (_, unchanged) => leader_tasks = unchanged,
         }
     }
-    if let Some(running) = acting {
-        running.finish(LAST_WORK).await;
+    if let Some(running) = leader_tasks {
+        running.finish(RECONCILE_GRACE_PERIOD).await;
     }
     if let Some(lease) = &mut lease {
         lease.release().await;
@@ -266,7 +288,7 @@ async fn lead(
 }
 
 /// Creates a Kubernetes client from `--kubeconfig` or the environment.
-async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
+async fn create_client(arguments: &Arguments) -> anyhow::Result<Client> {
     let mut config = match &arguments.kubeconfig {
         Some(path) => {
             let kubeconfig = Kubeconfig::read_from(path)
@@ -284,13 +306,14 @@ async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
     let name = format!("getvpn-operator/{}", runtime::version::number());
     let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));
-    patient(config, Patience::default()).context("cannot create a client for the API server")
+    client_with_timeout(config, TimeoutLayer::default())
+        .context("cannot create a client for the API server")
 }
 
 /// Creates a Kubernetes client with a response timeout.
-fn patient(config: Config, patience: Patience) -> kube::Result<Client> {
+fn client_with_timeout(config: Config, timeout_layer: TimeoutLayer) -> kube::Result<Client> {
     let builder = ClientBuilder::try_from(config)?;
-    Ok(builder.with_layer(&patience).build())
+    Ok(builder.with_layer(&timeout_layer).build())
 }
 
 #[cfg(test)]
@@ -304,14 +327,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_api_server_that_never_answers_is_given_up_and_a_quiet_watch_is_not() {
+    async fn request_times_out_but_idle_watch_does_not() {
         let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", server.local_addr().expect("an address"));
         let config = Config::new(url.parse().expect("a URL"));
-        let client = patient(config, Patience(Duration::from_millis(200))).expect("a client");
+        let client = client_with_timeout(config, TimeoutLayer(Duration::from_millis(200)))
+            .expect("a client");
         let objects: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
         let parameters = WatchParams::default();
-        let begun = async {
+        let accept_watch = async {
             let (stream, _) = server.accept().await.expect("a connection");
             let mut stream = BufReader::new(stream);
             let mut line = String::new();
@@ -323,17 +347,17 @@ mod tests {
             stream.write_all(head).await.expect("written");
             stream
         };
-        let (watch, mut stream) = tokio::join!(objects.watch(&parameters, "0"), begun);
+        let (watch, mut stream) = tokio::join!(objects.watch(&parameters, "0"), accept_watch);
         let mut watch = std::pin::pin!(watch.expect("the watch starts"));
 
         // The kernel accepts this connection, but the server never reads the request.
-        let silent = objects
+        let error = objects
             .get("settings")
             .await
             .expect_err("the request times out");
         assert!(
-            silent.to_string().contains("did not respond within"),
-            "{silent}"
+            error.to_string().contains("did not respond within"),
+            "{error}"
         );
 
         let event = br#"{"type":"ADDED","object":{"metadata":{"name":"settings"}}}"#;

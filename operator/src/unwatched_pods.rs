@@ -13,75 +13,79 @@ use operator_core::labels;
 use runtime::lock;
 use tokio::sync::OnceCell;
 
-use crate::error::{Doing as _, Error};
+use crate::error::{ApiContext as _, Error};
 
 /// Time for which a pod list is cached. A change to a group reconciles all of its GroupMembers,
 /// possibly a thousand, and each needs the list.
-const FRESH: Duration = Duration::from_secs(2);
+const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Time for which a pod list is cached if it has no active pods and a watch will invalidate it when
 /// one appears.
-const FRESH_IF_NONE: Duration = Duration::from_secs(120);
+const EMPTY_CACHE_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector for [`PodListing::active`].
-const ALIVE: &str = "status.phase!=Succeeded,status.phase!=Failed";
+const ACTIVE_SELECTOR: &str = "status.phase!=Succeeded,status.phase!=Failed";
 /// Field selector for [`PodListing::terminated`].
-const ENDED: &str = "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
+const TERMINATED_SELECTOR: &str =
+    "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
 
 /// The pods in one namespace that have no role label, reduced to their name, labels, deletion
 /// timestamp and GroupMember annotation.
 #[derive(Debug)]
-pub struct Pods {
+pub struct PodListing {
     /// Pods that are running or pending.
-    pub alive: Vec<ObjectMeta>,
-    pub ended: Vec<ObjectMeta>,
+    pub active: Vec<ObjectMeta>,
+    pub terminated: Vec<ObjectMeta>,
 }
 
 /// The cached pod list of one namespace, or the in-flight request for it.
-type Answer = Arc<OnceCell<Arc<Pods>>>;
+type CacheSlot = Arc<OnceCell<Arc<PodListing>>>;
 
 /// A short-lived cache of the pods without [`labels::ROLE`] in each namespace. Concurrent callers
 /// share one request, and clones share the cache.
 #[derive(Clone, Default)]
-pub struct Unmarked(Arc<Mutex<HashMap<String, Answer>>>);
+pub struct UnwatchedPods(Arc<Mutex<HashMap<String, CacheSlot>>>);
 
-impl Unmarked {
+impl UnwatchedPods {
     /// Returns the pods without a role in `namespace`. Set `is_watched` if a watch calls
     /// [`Self::invalidate`] whenever such a pod appears.
-    pub async fn within(
+    pub async fn in_namespace(
         &self,
         client: &Client,
         namespace: &str,
         is_watched: bool,
-    ) -> Result<Arc<Pods>, Error> {
-        let answer = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
-        let ask = async || {
-            let (alive, ended) = tokio::try_join!(
-                list(client, namespace, ALIVE),
-                list(client, namespace, ENDED)
+    ) -> Result<Arc<PodListing>, Error> {
+        let listing = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
+        let fetch = async || {
+            let (active, terminated) = tokio::try_join!(
+                list(client, namespace, ACTIVE_SELECTOR),
+                list(client, namespace, TERMINATED_SELECTOR)
             )?;
-            let (own, namespace) = (self.clone(), namespace.to_owned());
-            let fresh = if is_watched && alive.is_empty() {
-                FRESH_IF_NONE
+            let (cache, namespace) = (self.clone(), namespace.to_owned());
+            let ttl = if is_watched && active.is_empty() {
+                EMPTY_CACHE_TTL
             } else {
-                FRESH
+                CACHE_TTL
             };
             tokio::spawn(async move {
-                tokio::time::sleep(fresh).await;
-                own.forget(&namespace);
+                tokio::time::sleep(ttl).await;
+                cache.invalidate(&namespace);
             });
-            Ok(Arc::new(Pods { alive, ended }))
+            Ok(Arc::new(PodListing { active, terminated }))
         };
-        answer.get_or_try_init(ask).await.cloned()
+        listing.get_or_try_init(fetch).await.cloned()
     }
 
     /// Drops the cached list of `namespace`, so that the next lookup queries the API server.
-    pub fn forget(&self, namespace: &str) {
+    pub fn invalidate(&self, namespace: &str) {
         lock(&self.0).remove(namespace);
     }
 }
 
 /// Lists the running pods that have no role label and do not use the host network.
-pub(crate) async fn running(client: &Client, namespace: &str) -> Result<Vec<ObjectMeta>, Error> {
+pub(crate) async fn list_running(
+    client: &Client,
+    namespace: &str,
+) -> Result<Vec<ObjectMeta>, Error> {
     list(
         client,
         namespace,
@@ -99,19 +103,22 @@ async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<Obje
         .match_any();
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&parameters).await;
-    let pods = pods.doing(|| format!("list the pods of {namespace}"))?;
+    let pods = pods.api_context(|| format!("list the pods of {namespace}"))?;
     // Keep only the needed fields, to save memory.
-    let short = |metadata: ObjectMeta| ObjectMeta {
+    let strip = |metadata: ObjectMeta| ObjectMeta {
         annotations: metadata.annotations.and_then(|mut all| {
-            let named = all.remove(labels::GROUP_MEMBERS)?;
-            Some(BTreeMap::from([(labels::GROUP_MEMBERS.to_owned(), named)]))
+            let members = all.remove(labels::GROUP_MEMBERS)?;
+            Some(BTreeMap::from([(
+                labels::GROUP_MEMBERS.to_owned(),
+                members,
+            )]))
         }),
         labels: metadata.labels,
         name: metadata.name,
         deletion_timestamp: metadata.deletion_timestamp,
         ..ObjectMeta::default()
     };
-    let pods = pods.items.into_iter().map(|pod| short(pod.metadata));
+    let pods = pods.items.into_iter().map(|pod| strip(pod.metadata));
     Ok(pods.collect())
 }
 
@@ -127,13 +134,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thousand_who_want_to_know_are_one_question() {
-        let questions = Arc::new(AtomicUsize::new(0));
-        let counted = questions.clone();
-        let pods = move |Query(asked): Query<BTreeMap<String, String>>| {
-            counted.fetch_add(1, Ordering::Relaxed);
+    async fn concurrent_lookups_share_one_request() {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let counter = requests.clone();
+        let pods = move |Query(query): Query<BTreeMap<String, String>>| {
+            counter.fetch_add(1, Ordering::Relaxed);
             let items = json!([{ "metadata": {
-                "name": asked["labelSelector"],
+                "name": query["labelSelector"],
                 "annotations": { "a": "b", (labels::GROUP_MEMBERS): "phones" },
             } }]);
             let list =
@@ -141,19 +148,19 @@ mod tests {
             async move { Json::<Value>(list) }
         };
         let client = Client::new(Router::<()>::new().fallback(pods), "default");
-        let unmarked = Unmarked::default();
-        let ask = || unmarked.within(&client, "wan", false);
-        for answer in join_all((0..1_000).map(|_| ask())).await {
-            let answer = answer.expect("a pod list");
-            assert_eq!(answer.alive[0].name.as_deref(), Some("!getvpn.dev/role"));
-            let annotations = answer.ended[0].annotations.as_ref();
+        let unwatched = UnwatchedPods::default();
+        let fetch = || unwatched.in_namespace(&client, "wan", false);
+        for listing in join_all((0..1_000).map(|_| fetch())).await {
+            let listing = listing.expect("a pod list");
+            assert_eq!(listing.active[0].name.as_deref(), Some("!getvpn.dev/role"));
+            let annotations = listing.terminated[0].annotations.as_ref();
             assert_eq!(annotations.map(BTreeMap::len), Some(1));
         }
-        assert_eq!(questions.load(Ordering::Relaxed), 2);
-        unmarked
-            .within(&client, "lan", false)
+        assert_eq!(requests.load(Ordering::Relaxed), 2);
+        unwatched
+            .in_namespace(&client, "lan", false)
             .await
             .expect("a pod list for the second namespace");
-        assert_eq!(questions.load(Ordering::Relaxed), 4);
+        assert_eq!(requests.load(Ordering::Relaxed), 4);
     }
 }

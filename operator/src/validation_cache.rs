@@ -7,21 +7,21 @@ use std::sync::{Arc, Mutex};
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, MigrationStep};
 use operator_core::injection::Catalog;
-use operator_core::namespace::{self, Judgement};
+use operator_core::namespace::{self, ValidationReport};
 use operator_core::policy::{self, BuildError};
 use operator_core::selection::is_gateway;
 use operator_core::sharing::GroupKey;
 use runtime::lock;
 use self_cell::self_cell;
 
-use crate::cluster_cache::Stores;
-use crate::fetch::Namespace;
+use crate::cluster_cache::ClusterCache;
+use crate::fetch::NamespaceResources;
 use crate::sharing;
 
 /// The results of validating the resources in a namespace.
-pub struct Findings<'a> {
+pub struct ValidationResults<'a> {
     /// The accepted and rejected resources.
-    pub judgement: Judgement<'a>,
+    pub validation: ValidationReport<'a>,
     /// An index of all resources, for looking up those that apply to a pod.
     pub catalog: Catalog<'a>,
     /// The policy of each valid group, keyed by group name.
@@ -31,32 +31,39 @@ pub struct Findings<'a> {
 self_cell! {
     /// The resources of a namespace together with their validation results. Status fields may be
     /// stale, except for those tracked in [`ExtraCacheKey`].
-    pub struct Judged {
-        owner: Namespace,
+    pub struct ValidatedNamespace {
+        owner: NamespaceResources,
         #[covariant]
-        dependent: Findings,
+        dependent: ValidationResults,
     }
 }
 
-impl Judged {
+impl ValidatedNamespace {
     /// Validates the resources of a namespace and builds their policies.
-    pub fn of(all: Namespace) -> Self {
-        Self::new(all, |all| {
-            let judgement = namespace::validate_with_shared(
-                &all.groups,
-                &all.associations,
-                &all.members,
-                &all.shared_groups,
+    pub fn from_resources(resources: NamespaceResources) -> Self {
+        Self::new(resources, |resources| {
+            let validation = namespace::validate_with_shared(
+                &resources.groups,
+                &resources.associations,
+                &resources.members,
+                &resources.shared_groups,
             );
-            let served = judgement.groups.iter().filter_map(|judged| {
-                let name = judged.group.metadata.name.as_deref()?;
-                Some((name, policy::in_cluster(judged.outcome.as_ref().ok()?)))
+            let policies = validation.groups.iter().filter_map(|validated| {
+                let name = validated.group.metadata.name.as_deref()?;
+                Some((
+                    name,
+                    policy::build_for_cluster(validated.outcome.as_ref().ok()?),
+                ))
             });
-            Findings {
-                policies: served.collect(),
-                catalog: Catalog::new(&all.groups, &all.associations, &all.members)
-                    .with_groups(&all.shared_groups, &all.shared_associations),
-                judgement,
+            ValidationResults {
+                policies: policies.collect(),
+                catalog: Catalog::new(
+                    &resources.groups,
+                    &resources.associations,
+                    &resources.members,
+                )
+                .with_groups(&resources.shared_groups, &resources.shared_associations),
+                validation,
             }
         })
     }
@@ -64,24 +71,24 @@ impl Judged {
 
 /// The latest validation results of each namespace. Clones share the cache.
 #[derive(Clone, Default)]
-pub struct Judgements(Arc<Mutex<HashMap<String, Place>>>);
+pub struct ValidationCache(Arc<Mutex<HashMap<String, CacheSlot>>>);
 
 /// The cache entry of one namespace. Each has its own lock, so validating one namespace does not
 /// block lookups of other namespaces.
-type Place = Arc<Mutex<Option<Known>>>;
+type CacheSlot = Arc<Mutex<Option<CacheEntry>>>;
 
-struct Known {
-    changes: [u64; 3],
-    told: Told,
-    judged: Arc<Judged>,
+struct CacheEntry {
+    revisions: [u64; 3],
+    extra_key: ExtraCacheKey,
+    validated: Arc<ValidatedNamespace>,
 }
 
 /// Inputs that invalidate a cache entry but are not covered by the namespace's change counters:
 /// status fields, and resources in other namespaces.
 #[derive(PartialEq, Eq)]
-struct Told {
+struct ExtraCacheKey {
     /// Number of times that key servers in the namespace lost all state and bootstrapped again.
-    formations_lost: i64,
+    state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,
     /// The current and starting migration step of each GroupMember that has a migration status.
@@ -91,25 +98,25 @@ struct Told {
     shared: Vec<(String, u64)>,
 }
 
-impl Told {
-    fn within(stores: &Stores, namespace: &str) -> Self {
+impl ExtraCacheKey {
+    fn for_namespace(cache: &ClusterCache, namespace: &str) -> Self {
         let lost = |group: &Arc<GetVpnGroup>| {
             let key_servers = group.status.as_ref()?.key_servers.as_ref()?;
             Some(i64::from(key_servers.formations_lost))
         };
-        let groups = stores.groups.within(namespace);
-        let members = stores.members.within(namespace);
-        let changes = |group: Arc<GetVpnGroup>| {
-            let key = GroupKey::of(&group);
-            let changes = stores.groups.changes(key.namespace);
+        let groups = cache.groups.in_namespace(namespace);
+        let members = cache.members.in_namespace(namespace);
+        let revisions = |group: Arc<GetVpnGroup>| {
+            let key = GroupKey::from_group(&group);
+            let revisions = cache.groups.change_count(key.namespace);
             (
                 key.to_string(),
-                changes + stores.associations.changes(key.namespace),
+                revisions + cache.associations.change_count(key.namespace),
             )
         };
-        let shared = sharing::groups_for(stores, namespace, &members);
+        let shared = sharing::shared_groups_for(cache, namespace, &members);
         Self {
-            shared: shared.into_iter().map(changes).collect(),
+            shared: shared.into_iter().map(revisions).collect(),
             steps: members
                 .iter()
                 .filter_map(|member| {
@@ -118,42 +125,42 @@ impl Told {
                         .map(|it| (member.metadata.name.clone(), (it.step, it.from)))
                 })
                 .collect(),
-            formations_lost: groups.iter().filter_map(lost).sum(),
+            state_losses: groups.iter().filter_map(lost).sum(),
             gateways: members.iter().filter(|member| is_gateway(member)).count(),
         }
     }
 }
 
-impl Judgements {
+impl ValidationCache {
     /// Returns the validated resources of `namespace`, validating them again if they changed in the
     /// watch cache.
-    pub fn within(&self, stores: &Stores, namespace: &str) -> Arc<Judged> {
-        let place = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
-        let mut known = lock(&place);
-        let changes = [
-            stores.groups.changes(namespace),
-            stores.associations.changes(namespace),
-            stores.members.changes(namespace),
+    pub fn for_namespace(&self, cache: &ClusterCache, namespace: &str) -> Arc<ValidatedNamespace> {
+        let slot = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
+        let mut cached = lock(&slot);
+        let revisions = [
+            cache.groups.change_count(namespace),
+            cache.associations.change_count(namespace),
+            cache.members.change_count(namespace),
         ];
-        let told = Told::within(stores, namespace);
-        if let Some(known) = &*known
-            && known.changes == changes
-            && known.told == told
+        let extra_key = ExtraCacheKey::for_namespace(cache, namespace);
+        if let Some(cached) = &*cached
+            && cached.revisions == revisions
+            && cached.extra_key == extra_key
         {
-            return known.judged.clone();
+            return cached.validated.clone();
         }
-        let objects = Namespace::new(stores, namespace);
+        let objects = NamespaceResources::from_cache(cache, namespace);
         if objects.is_empty() {
             // Do not cache empty namespaces. Clients can name any namespace, so the map would grow
             // without bound.
             lock(&self.0).remove(namespace);
         }
-        let judged = Arc::new(Judged::of(objects));
-        *known = Some(Known {
-            changes,
-            told,
-            judged: judged.clone(),
+        let validated = Arc::new(ValidatedNamespace::from_resources(objects));
+        *cached = Some(CacheEntry {
+            revisions,
+            extra_key,
+            validated: validated.clone(),
         });
-        judged
+        validated
     }
 }

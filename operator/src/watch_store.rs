@@ -22,36 +22,36 @@ use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use crate::kube_requests::{Kind, Namespaced};
-use index::{Index, Keys};
+use crate::kube_requests::{NamespacedResource, StaticResource};
+use index::{Index, IndexFn};
 
-pub use index::Key;
+pub use index::IndexKey;
 
 /// A change to an object in a store.
 #[derive(Clone, Debug)]
-pub enum Touch<K> {
+pub enum WatchEvent<K> {
     /// The object was added, modified, or listed again after a watch restart.
-    Seen(Arc<K>),
-    Gone(Arc<K>),
+    Applied(Arc<K>),
+    Deleted(Arc<K>),
 }
 
-impl<K> Touch<K> {
+impl<K> WatchEvent<K> {
     pub fn object(&self) -> &Arc<K> {
         match self {
-            Self::Seen(object) | Self::Gone(object) => object,
+            Self::Applied(object) | Self::Deleted(object) => object,
         }
     }
 }
 
 /// Waits for an event that satisfies `is_relevant`. Also returns if the receiver lagged, since such
 /// an event may have been missed.
-pub(crate) async fn news<K: Clone>(
-    touched: &mut broadcast::Receiver<Touch<K>>,
-    mut matters: impl FnMut(&Touch<K>) -> bool,
+pub(crate) async fn wait_for_change<K: Clone>(
+    events: &mut broadcast::Receiver<WatchEvent<K>>,
+    mut is_relevant: impl FnMut(&WatchEvent<K>) -> bool,
 ) {
     loop {
-        match touched.recv().await {
-            Ok(touch) if !matters(&touch) => {}
+        match events.recv().await {
+            Ok(event) if !is_relevant(&event) => {}
             Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => return,
             // The channel closes only when the process is shutting down.
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
@@ -61,36 +61,36 @@ pub(crate) async fn news<K: Clone>(
 
 /// Calls `handler` with each received value, or with `None` if the receiver lagged. Returns when
 /// the channel closes.
-pub(crate) async fn listen<T: Clone>(
+pub(crate) async fn for_each_event<T: Clone>(
     mut receiver: broadcast::Receiver<T>,
-    mut act: impl FnMut(Option<T>),
+    mut handler: impl FnMut(Option<T>),
 ) {
     loop {
         match receiver.recv().await {
             Err(broadcast::error::RecvError::Closed) => return,
-            received => act(received.ok()),
+            received => handler(received.ok()),
         }
     }
 }
 
 /// Returns a stateful filter that passes an event if the object was deleted or its `fingerprint`
 /// changed.
-pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
-    mark: fn(&K) -> M,
-) -> impl FnMut(&Touch<K>) -> bool + Send {
-    let mut known = HashMap::new();
-    move |touch| {
-        let meta = touch.object().meta();
+pub(crate) fn change_filter<K: StaticResource, M: PartialEq + Clone + Send>(
+    fingerprint: fn(&K) -> M,
+) -> impl FnMut(&WatchEvent<K>) -> bool + Send {
+    let mut previous = HashMap::new();
+    move |event| {
+        let meta = event.object().meta();
         let name = (meta.namespace.clone(), meta.name.clone());
-        match touch {
-            Touch::Seen(object) => {
-                let mark = mark(object);
-                known.insert(name, mark.clone()) != Some(mark)
+        match event {
+            WatchEvent::Applied(object) => {
+                let fingerprint = fingerprint(object);
+                previous.insert(name, fingerprint.clone()) != Some(fingerprint)
             }
             // Pass deletions of unknown objects too, because the filter may have been created after
             // the object's last event.
-            Touch::Gone(_) => {
-                known.remove(&name);
+            WatchEvent::Deleted(_) => {
+                previous.remove(&name);
                 true
             }
         }
@@ -105,28 +105,28 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
 /// Counts of object changes per namespace, and of full relists. Status-only updates are not
 /// counted.
 #[derive(Default)]
-struct Changes {
-    within: HashMap<String, u64>,
-    lists: u64,
+struct ChangeCounters {
+    by_namespace: HashMap<String, u64>,
+    relists: u64,
 }
 
 /// The scopes whose initial list has finished, and whether it succeeded. It can fail in a
 /// terminating namespace, where the operator's Role may already be deleted.
-type Listed = BTreeMap<Option<String>, bool>;
+type SyncState = BTreeMap<Option<String>, bool>;
 
 /// The cached objects of one kind across all watched scopes. Clones share the cache.
 #[derive(Clone)]
-pub struct Objects<K: Kind> {
+pub struct WatchStore<K: StaticResource> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
-    touched: broadcast::Sender<Touch<K>>,
-    changes: Arc<Mutex<Changes>>,
+    events: broadcast::Sender<WatchEvent<K>>,
+    changes: Arc<Mutex<ChangeCounters>>,
     index: Arc<Mutex<Index<K>>>,
     /// Initial list state of each scope. Used instead of `Store::wait_until_ready`, which wakes
     /// only one of several waiters.
-    listed: watch::Receiver<Listed>,
+    sync_state: watch::Receiver<SyncState>,
 }
 
-impl<K: Kind> Objects<K> {
+impl<K: StaticResource> WatchStore<K> {
     /// Returns the object with the given namespace and name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name).within(namespace);
@@ -134,18 +134,18 @@ impl<K: Kind> Objects<K> {
     }
 
     /// Returns the cluster-scoped object with the given name.
-    pub fn get_global(&self, name: &str) -> Option<Arc<K>> {
+    pub fn get_cluster_scoped(&self, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name);
         self.scopes.values().find_map(|store| store.get(&key))
     }
 
     /// Returns all objects in a namespace, sorted by name.
-    pub fn within(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.find(&Key::Namespace(namespace.to_owned()))
+    pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
+        self.by_index(&IndexKey::Namespace(namespace.to_owned()))
     }
 
     /// Returns the objects with the index key `key`, sorted by namespace and name.
-    pub fn find(&self, key: &Key) -> Vec<Arc<K>> {
+    pub fn by_index(&self, key: &IndexKey) -> Vec<Arc<K>> {
         lock(&self.index).get(key)
     }
 
@@ -156,49 +156,58 @@ impl<K: Kind> Objects<K> {
 
     /// Returns a counter that increases whenever an object in `namespace` changes, ignoring status
     /// updates. Read it before the objects, so that they are at least as new as the counter.
-    pub fn changes(&self, namespace: &str) -> u64 {
+    pub fn change_count(&self, namespace: &str) -> u64 {
         let changes = lock(&self.changes);
-        changes.lists + changes.within.get(namespace).copied().unwrap_or_default()
+        changes.relists
+            + changes
+                .by_namespace
+                .get(namespace)
+                .copied()
+                .unwrap_or_default()
     }
 
     /// Returns all objects, sorted by namespace and name.
     pub fn all(&self) -> Vec<Arc<K>> {
         let mut found: Vec<Arc<K>> = self.stores().flat_map(Store::state).collect();
-        found.sort_by(|one, other| {
-            let (one, other) = (one.meta(), other.meta());
-            (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name))
+        found.sort_by(|left, right| {
+            let (left, right) = (left.meta(), right.meta());
+            (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name))
         });
         found
     }
 
     /// Subscribes to future events. A receiver that gets a `Lagged` error should rescan all
     /// objects.
-    pub fn touched(&self) -> broadcast::Receiver<Touch<K>> {
-        self.touched.subscribe()
+    pub fn subscribe(&self) -> broadcast::Receiver<WatchEvent<K>> {
+        self.events.subscribe()
     }
 
     /// Waits for the initial list of every scope, except namespaces that the operator is not
     /// allowed to list.
-    pub async fn ready(&self) {
-        let wanted = self.scopes.len();
-        let mut listed = self.listed.clone();
-        if listed.wait_for(|all| all.len() >= wanted).await.is_err() {
+    pub async fn wait_until_synced(&self) {
+        let scope_count = self.scopes.len();
+        let mut sync_state = self.sync_state.clone();
+        if sync_state
+            .wait_for(|all| all.len() >= scope_count)
+            .await
+            .is_err()
+        {
             // The watch tasks have exited, so the process is shutting down.
             std::future::pending::<()>().await;
         }
     }
 
     /// Returns whether the initial list of every scope has completed or was rejected.
-    pub fn answered(&self) -> bool {
-        self.listed.borrow().len() >= self.scopes.len()
+    pub fn has_synced(&self) -> bool {
+        self.sync_state.borrow().len() >= self.scopes.len()
     }
 
     /// Returns whether `namespace` was listed successfully. If not, an object that is missing from
     /// the store may still exist.
-    pub fn knows(&self, namespace: &str) -> bool {
-        let listed = self.listed.borrow();
-        let mut whole = listed.iter().filter(|(_, whole)| **whole);
-        whole.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
+    pub fn is_namespace_synced(&self, namespace: &str) -> bool {
+        let sync_state = self.sync_state.borrow();
+        let mut synced = sync_state.iter().filter(|(_, synced)| **synced);
+        synced.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
     }
 
     /// Returns the namespaces that have their own watch. The result is empty if the watch is
@@ -214,24 +223,24 @@ impl<K: Kind> Objects<K> {
 }
 
 /// Starts a watch for each of `scopes`, where `None` means all namespaces.
-pub fn watch<K: Namespaced>(
+pub fn watch<K: NamespacedResource>(
     client: &Client,
     scopes: &[Option<String>],
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
-) -> Objects<K> {
+) -> WatchStore<K> {
     watch_indexed(client, scopes, config, |_| Vec::new(), tasks)
 }
 
 /// Like [`watch()`], with additional index keys for [`WatchStore::by_index`].
-pub(crate) fn watch_indexed<K: Namespaced>(
+pub(crate) fn watch_indexed<K: NamespacedResource>(
     client: &Client,
     scopes: &[Option<String>],
     config: &watcher::Config,
-    keys: Keys<K>,
+    keys: IndexFn<K>,
     tasks: &mut JoinSet<()>,
-) -> Objects<K> {
-    collect(scopes, keys, tasks, |scope| {
+) -> WatchStore<K> {
+    spawn_reflectors(scopes, keys, tasks, |scope| {
         let api = match scope {
             Some(namespace) => Api::namespaced(client.clone(), namespace),
             None => Api::all(client.clone()),
@@ -241,12 +250,12 @@ pub(crate) fn watch_indexed<K: Namespaced>(
 }
 
 /// Starts a watch of a cluster-scoped kind.
-pub fn watch_global<K: Kind<Scope = ClusterResourceScope>>(
+pub fn watch_cluster_scoped<K: StaticResource<Scope = ClusterResourceScope>>(
     client: &Client,
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
-) -> Objects<K> {
-    collect(
+) -> WatchStore<K> {
+    spawn_reflectors(
         &[None],
         |_| Vec::new(),
         tasks,
@@ -254,51 +263,51 @@ pub fn watch_global<K: Kind<Scope = ClusterResourceScope>>(
     )
 }
 
-fn collect<K: Kind, S>(
+fn spawn_reflectors<K: StaticResource, S>(
     scopes: &[Option<String>],
-    keys: Keys<K>,
+    keys: IndexFn<K>,
     tasks: &mut JoinSet<()>,
     stream: impl Fn(Option<&str>) -> S,
-) -> Objects<K>
+) -> WatchStore<K>
 where
     S: Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
 {
-    let (touched, _) = broadcast::channel(4096);
-    let (answers, listed) = watch::channel(Listed::new());
+    let (events, _) = broadcast::channel(4096);
+    let (sync_sender, sync_state) = watch::channel(SyncState::new());
     let changes = Arc::default();
     let index = Arc::new(Mutex::new(Index::new(keys)));
     let mut stores = BTreeMap::new();
     for scope in scopes {
         let (reader, writer) = store::<K>();
         stores.insert(scope.clone(), reader);
-        tasks.spawn(follow(
+        tasks.spawn(run_reflector(
             stream(scope.as_deref()).default_backoff(),
             writer,
-            touched.clone(),
+            events.clone(),
             Arc::clone(&changes),
             Arc::clone(&index),
             scope.clone(),
-            answers.clone(),
+            sync_sender.clone(),
         ));
     }
-    Objects {
+    WatchStore {
         scopes: Arc::new(stores),
-        touched,
+        events,
         changes,
         index,
-        listed,
+        sync_state,
     }
 }
 
 /// Applies each watch event to the store and its index, then notifies subscribers.
-async fn follow<K: Kind>(
+async fn run_reflector<K: StaticResource>(
     stream: impl Stream<Item = watcher::Result<Event<K>>>,
     mut writer: Writer<K>,
-    touched: broadcast::Sender<Touch<K>>,
-    changes: Arc<Mutex<Changes>>,
+    events: broadcast::Sender<WatchEvent<K>>,
+    changes: Arc<Mutex<ChangeCounters>>,
     index: Arc<Mutex<Index<K>>>,
     scope: Option<String>,
-    listed: watch::Sender<Listed>,
+    sync_state: watch::Sender<SyncState>,
 ) {
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
@@ -312,8 +321,8 @@ async fn follow<K: Kind>(
                     %error,
                     "a watch was interrupted; retrying"
                 );
-                if scope.is_some() && is_refused(&error) {
-                    listed.send_if_modified(|scopes| {
+                if scope.is_some() && is_list_rejected(&error) {
+                    sync_state.send_if_modified(|scopes| {
                         let first = !scopes.contains_key(&scope);
                         scopes.entry(scope.clone()).or_insert(false);
                         first
@@ -342,20 +351,21 @@ async fn follow<K: Kind>(
             writer.apply_watcher_event(&event);
             index.replace(&before, &affected());
         }
-        lock(&changes).count(&event, before.first().map(AsRef::as_ref));
+        lock(&changes).record(&event, before.first().map(AsRef::as_ref));
         // Ignore send errors, because a replica that is not the leader may have no subscribers.
         match event {
-            Event::Apply(object) => drop(touched.send(Touch::Seen(Arc::new(object)))),
-            Event::Delete(object) => drop(touched.send(Touch::Gone(Arc::new(object)))),
+            Event::Apply(object) => drop(events.send(WatchEvent::Applied(Arc::new(object)))),
+            Event::Delete(object) => drop(events.send(WatchEvent::Deleted(Arc::new(object)))),
             Event::InitDone => {
-                listed.send_if_modified(|scopes| scopes.insert(scope.clone(), true) != Some(true));
+                sync_state
+                    .send_if_modified(|scopes| scopes.insert(scope.clone(), true) != Some(true));
                 for object in before {
                     if reader.get(&ObjectRef::from_obj(&*object)).is_none() {
-                        drop(touched.send(Touch::Gone(object)));
+                        drop(events.send(WatchEvent::Deleted(object)));
                     }
                 }
                 for object in reader.state() {
-                    drop(touched.send(Touch::Seen(object)));
+                    drop(events.send(WatchEvent::Applied(object)));
                 }
             }
             Event::Init | Event::InitApply(_) => {}
@@ -363,35 +373,39 @@ async fn follow<K: Kind>(
     }
 }
 
-impl Changes {
+impl ChangeCounters {
     /// Counts an event, unless it changed only the status. `previous` is the object before the
     /// event.
-    fn count<K: Resource<DynamicType = ()>>(&mut self, event: &Event<K>, known: Option<&K>) {
+    fn record<K: Resource<DynamicType = ()>>(&mut self, event: &Event<K>, previous: Option<&K>) {
         let object = match event {
-            Event::Apply(object) if known.is_some_and(|known| is_same(known, object)) => return,
+            Event::Apply(object)
+                if previous.is_some_and(|previous| is_status_only_change(previous, object)) =>
+            {
+                return;
+            }
             Event::Apply(object) | Event::Delete(object) => object,
-            Event::InitDone => return self.lists += 1,
+            Event::InitDone => return self.relists += 1,
             Event::Init | Event::InitApply(_) => return,
         };
         let namespace = object.meta().namespace.clone().unwrap_or_default();
-        *self.within.entry(namespace).or_default() += 1;
+        *self.by_namespace.entry(namespace).or_default() += 1;
     }
 }
 
 /// Returns whether two versions of an object differ only in their status, which does not affect the
 /// generation.
-fn is_same<K: Resource<DynamicType = ()>>(one: &K, other: &K) -> bool {
-    let (one, other) = (one.meta(), other.meta());
-    one.generation.is_some()
-        && one.generation == other.generation
-        && one.uid == other.uid
-        && one.labels == other.labels
-        && one.annotations == other.annotations
-        && one.deletion_timestamp == other.deletion_timestamp
+fn is_status_only_change<K: Resource<DynamicType = ()>>(left: &K, right: &K) -> bool {
+    let (left, right) = (left.meta(), right.meta());
+    left.generation.is_some()
+        && left.generation == right.generation
+        && left.uid == right.uid
+        && left.labels == right.labels
+        && left.annotations == right.annotations
+        && left.deletion_timestamp == right.deletion_timestamp
 }
 
 /// Returns whether the API server rejected the initial list as forbidden (403) or because of an
 /// invalid label selector (400).
-fn is_refused(error: &watcher::Error) -> bool {
+fn is_list_rejected(error: &watcher::Error) -> bool {
     matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if [400, 403].contains(&status.code))
 }

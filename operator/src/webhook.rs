@@ -15,8 +15,8 @@ use crds::v1alpha1::{GroupMember, Resources};
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::injection::{
-    Catalog, Decision, Notice, OperatorIdentity, PROTECT_WEBHOOK_PATH, Template, WEBHOOK_PATH,
-    decide, decide_protected,
+    Catalog, Decision, InjectionFailure, OperatorIdentity, PROTECT_WEBHOOK_PATH, Template,
+    WEBHOOK_PATH, decide, decide_protected,
 };
 use runtime::message::Message;
 use serde_json::{Value, json};
@@ -24,60 +24,60 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cli::{Arguments, Switch};
 use crate::context::Context;
-use crate::fetch::Namespace;
+use crate::fetch::NamespaceResources;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::DecisionLabel;
-use crate::validation_cache::Judged;
-use live_namespaces::Views;
+use crate::validation_cache::ValidatedNamespace;
+use live_namespaces::LiveNamespaces;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
 /// parts of the pod.
-const LARGEST_REVIEW: usize = 8 << 20;
+const MAX_REVIEW_BYTES: usize = 8 << 20;
 
 /// Maximum number of reviews that are parsed and evaluated concurrently. Each needs bounded time
 /// and memory, regardless of its content.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REVIEWS: usize = 4;
 
 /// State of the webhook's request handler.
 #[derive(Clone)]
-struct Webhook {
+struct WebhookState {
     context: Context,
     identity: watch::Receiver<Arc<OperatorIdentity>>,
-    views: Views,
-    places: Arc<Semaphore>,
+    live_namespaces: LiveNamespaces,
+    permits: Arc<Semaphore>,
     decide: fn(&Value, &Catalog<'_>, &Template) -> Decision,
 }
 
 /// Builds the webhook's router. `identity` is injected into pods, so that members can verify the
 /// enrolment endpoint.
 pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>) -> Router {
-    let webhook = Webhook {
-        views: Views::new(context.client.clone()),
-        places: Arc::new(Semaphore::new(AT_ONCE)),
+    let webhook = WebhookState {
+        live_namespaces: LiveNamespaces::new(context.client.clone()),
+        permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REVIEWS)),
         identity,
         context,
         decide,
     };
-    let protected = Webhook {
+    let protected = WebhookState {
         decide: decide_protected,
         ..webhook.clone()
     };
     Router::new()
         .route(PROTECT_WEBHOOK_PATH, post(mutate).with_state(protected))
         .route(WEBHOOK_PATH, post(mutate))
-        .layer(DefaultBodyLimit::max(LARGEST_REVIEW))
+        .layer(DefaultBodyLimit::max(MAX_REVIEW_BYTES))
         .with_state(webhook)
 }
 
 /// Builds the sidecar settings that are common to all injected pods.
-pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
+pub(crate) fn injection_template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
     Template {
         image: arguments.sidecar_image.clone(),
         image_pull_policy: arguments.image_pull_policy.clone(),
         version: runtime::version::number().to_owned(),
         tun: arguments.tun_device.clone(),
-        resources: resources(),
-        traces: arguments.collector(),
+        resources: default_sidecar_resources(),
+        traces: arguments.trace_collector(),
         node_agents: arguments.node_agents == Switch::Enabled,
         // If the enrolment endpoint is disabled, members enrol elsewhere or not at all, so omit its
         // identity.
@@ -89,7 +89,7 @@ pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Tem
 ///
 /// Without requests, a busy node starves the sidecar, and receivers drop packets delayed by seconds
 /// as too old. CPU-based autoscaling also fails if any container has no CPU request.
-fn resources() -> Resources {
+fn default_sidecar_resources() -> Resources {
     let requests = [("cpu", "50m"), ("memory", "32Mi")];
     Resources {
         requests: requests
@@ -99,25 +99,30 @@ fn resources() -> Resources {
     }
 }
 
-async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Value>, StatusCode> {
-    let begun = runtime::clock::now();
-    let (context, stores) = (&webhook.context, &webhook.context.stores);
-    let of_watches = |namespace: &str| {
+async fn mutate(
+    State(webhook): State<WebhookState>,
+    body: Bytes,
+) -> Result<Json<Value>, StatusCode> {
+    let started = runtime::clock::now();
+    let (context, cache) = (&webhook.context, &webhook.context.cache);
+    let from_cache = |namespace: &str| {
         // If GroupMembers cannot be listed in this namespace, an empty cache does not prove that
         // the pod is unselected.
-        let known = stores.knows(namespace);
-        known.then(|| context.judgements.within(stores, namespace))
+        let is_synced = cache.is_namespace_synced(namespace);
+        is_synced.then(|| context.validations.for_namespace(cache, namespace))
     };
-    let (review, decision, all) = webhook.judge(&octets, &of_watches).await?;
-    if !matches!(decision, Decision::NotSelected | Decision::Refuse(_)) {
-        return Ok(Json(answer(context, &review, &decision, &all, begun)));
+    let (review, decision, resources) = webhook.evaluate(&body, &from_cache).await?;
+    if !matches!(decision, Decision::NotSelected | Decision::Reject(_)) {
+        return Ok(Json(build_response(
+            context, &review, &decision, &resources, started,
+        )));
     }
     // The cache may lack a GroupMember that was applied just before the pod, and without a sidecar
     // the pod would send plaintext. Confirm with the API server, keeping only the raw body in
     // memory while waiting.
-    let namespace = namespace_of(&review).to_owned();
-    let refused = matches!(decision, Decision::Refuse(_));
-    drop((review, decision, all));
+    let namespace = review_namespace(&review).to_owned();
+    let rejected = matches!(decision, Decision::Reject(_));
+    drop((review, decision, resources));
     let unavailable = |error: String| {
         tracing::warn!(
             namespace,
@@ -128,63 +133,66 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     };
     // Most pods are not members, and a full list for each would be slow in large namespaces.
     // Compare the GroupMember count first.
-    let arrived = || stores.members.within(&namespace).len();
-    let counted = webhook.views.members(&namespace);
-    let is_current = !refused && counted.await.map_err(unavailable)? == Some(arrived());
-    let (review, decision, all) = if is_current {
-        webhook.judge(&octets, of_watches).await?
+    let cached_count = || cache.members.in_namespace(&namespace).len();
+    let live_count = webhook.live_namespaces.count_members(&namespace);
+    let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
+    let (review, decision, resources) = if is_current {
+        webhook.evaluate(&body, from_cache).await?
     } else {
-        let complete = |all: Namespace| all.with_shared(stores, &namespace);
-        let all = webhook.views.now(&namespace, complete).await;
-        let all = all.map_err(unavailable)?;
-        webhook.judge(&octets, |_| Some(all)).await?
+        let add_shared =
+            |resources: NamespaceResources| resources.with_shared_groups(cache, &namespace);
+        let resources = webhook.live_namespaces.fetch(&namespace, add_shared).await;
+        let resources = resources.map_err(unavailable)?;
+        webhook.evaluate(&body, |_| Some(resources)).await?
     };
-    Ok(Json(answer(context, &review, &decision, &all, begun)))
+    Ok(Json(build_response(
+        context, &review, &decision, &resources, started,
+    )))
 }
 
-impl Webhook {
+impl WebhookState {
     /// Parses the AdmissionReview in `body` and decides on injection, using the namespace's
     /// resources returned by `find`.
-    async fn judge(
+    async fn evaluate(
         &self,
-        octets: &[u8],
-        find: impl FnOnce(&str) -> Option<Arc<Judged>>,
-    ) -> Result<(Value, Decision, Arc<Judged>), StatusCode> {
-        let _place = self.places.acquire().await;
-        let review = review::read(octets).map_err(|error| {
+        body: &[u8],
+        find: impl FnOnce(&str) -> Option<Arc<ValidatedNamespace>>,
+    ) -> Result<(Value, Decision, Arc<ValidatedNamespace>), StatusCode> {
+        let _permit = self.permits.acquire().await;
+        let review = review::parse(body).map_err(|error| {
             tracing::debug!(%error, "the request is not a valid AdmissionReview");
             StatusCode::BAD_REQUEST
         })?;
-        let namespace = namespace_of(&review);
-        if !can_begin_a_name(namespace) || namespace.contains('.') {
+        let namespace = review_namespace(&review);
+        if !is_valid_name_prefix(namespace) || namespace.contains('.') {
             // Reject an invalid namespace, because it would become part of the operator's own API
             // request paths.
             return Err(StatusCode::BAD_REQUEST);
         }
-        let all = find(namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+        let resources = find(namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
         let identity = OperatorIdentity::clone(&self.identity.borrow());
-        let template = template(&self.context.arguments, identity);
-        let catalog = &all.borrow_dependent().catalog;
+        let template = injection_template(&self.context.arguments, identity);
+        let catalog = &resources.borrow_dependent().catalog;
         let decision = (self.decide)(&review["request"]["object"], catalog, &template);
-        Ok((review, decision, all))
+        Ok((review, decision, resources))
     }
 }
 
-fn namespace_of(review: &Value) -> &str {
+fn review_namespace(review: &Value) -> &str {
     review["request"]["namespace"].as_str().unwrap_or_default()
 }
 
 /// Builds the AdmissionReview response (`admission.k8s.io/v1`) for `decision`, and records its
 /// metrics, trace span and Events.
-fn answer(
+fn build_response(
     context: &Context,
     review: &Value,
     decision: &Decision,
-    all: &Judged,
-    begun: Instant,
+    resources: &ValidatedNamespace,
+    started: Instant,
 ) -> Value {
     let request = &review["request"];
-    let namespace = namespace_of(review);
+    let namespace = review_namespace(review);
     let dry_run = request["dryRun"].as_bool().unwrap_or(false);
     let pod = &request["object"];
     let mut response = json!({ "uid": request["uid"], "allowed": true });
@@ -200,11 +208,11 @@ fn answer(
         Decision::Skip { notice, patch } => {
             response["warnings"] = json!([format!("getvpn: {}", notice.message)]);
             if !dry_run {
-                tell(context, all, namespace, pod, notice, &NOT_INJECTED);
+                report_notice(context, resources, namespace, pod, notice, &NOT_INJECTED);
             }
             ("Skipped", Some(patch))
         }
-        Decision::Refuse(notice) => {
+        Decision::Reject(notice) => {
             response["allowed"] = json!(false);
             response["status"] = json!({
                 "code": 403,
@@ -212,34 +220,34 @@ fn answer(
                 "message": format!("getvpn: {}: {}", notice.reason.as_str(), notice.message),
             });
             if !dry_run {
-                tell(context, all, namespace, pod, notice, &POD_REFUSED);
+                report_notice(context, resources, namespace, pod, notice, &POD_REFUSED);
             }
             ("Refused", None)
         }
     };
     if let Some(patch) = patch.filter(|patch| !patch.is_empty()) {
         // `ByteString` serializes as base64, which the `patch` field requires.
-        let octets = serde_json::to_vec(patch).unwrap_or_default();
+        let bytes = serde_json::to_vec(patch).unwrap_or_default();
         response["patchType"] = json!("JSONPatch");
-        response["patch"] = json!(ByteString(octets));
+        response["patch"] = json!(ByteString(bytes));
     }
     let metrics = &context.metrics;
-    let counted = DecisionLabel { decision: label };
-    metrics.injections.get_or_create(&counted).inc();
-    runtime::traces::record("admission", begun, |span| {
+    let metric_label = DecisionLabel { decision: label };
+    metrics.injections.get_or_create(&metric_label).inc();
+    runtime::traces::record("admission", started, |span| {
         span.set("k8s.namespace.name", namespace.to_owned());
         span.set("k8s.pod.name", pod_name(pod).to_owned());
         span.set("getvpn.decision", label);
         match decision {
             Decision::Skip { notice, .. } => span.set("getvpn.reason", notice.reason.as_str()),
-            Decision::Refuse(notice) => {
+            Decision::Reject(notice) => {
                 span.set("getvpn.reason", notice.reason.as_str());
                 span.fail(notice.message.clone());
             }
             Decision::NotSelected | Decision::AlreadyInjected | Decision::Inject(_) => {}
         }
     });
-    let seconds = runtime::clock::now().duration_since(begun).as_secs_f64();
+    let seconds = runtime::clock::now().duration_since(started).as_secs_f64();
     metrics.injection_seconds.observe(seconds);
     json!({
         "apiVersion": "admission.k8s.io/v1",
@@ -252,48 +260,50 @@ fn answer(
 fn pod_name(pod: &Value) -> &str {
     ["/metadata/name", "/metadata/generateName"]
         .iter()
-        .find_map(|place| pod.pointer(place).and_then(Value::as_str))
+        .find_map(|pointer| pod.pointer(pointer).and_then(Value::as_str))
         .unwrap_or_default()
 }
 
 /// Returns whether `text` is a valid pod name or name prefix (an RFC 1123 subdomain, as restricted
 /// by Kubernetes).
-fn can_begin_a_name(text: &str) -> bool {
-    let plain = |octet: u8| octet.is_ascii_lowercase() || octet.is_ascii_digit();
-    let fits = |label: &str, last: bool| {
-        let octets = label.as_bytes();
-        octets.first().copied().is_some_and(plain)
-            && octets.iter().all(|octet| plain(*octet) || *octet == b'-')
-            && (last || octets.last().copied().is_some_and(plain))
+fn is_valid_name_prefix(text: &str) -> bool {
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_label = |label: &str, last: bool| {
+        let bytes = label.as_bytes();
+        bytes.first().copied().is_some_and(is_alphanumeric)
+            && bytes
+                .iter()
+                .all(|byte| is_alphanumeric(*byte) || *byte == b'-')
+            && (last || bytes.last().copied().is_some_and(is_alphanumeric))
     };
-    let mut from_the_end = text.rsplit('.').enumerate();
-    text.len() <= 253 && from_the_end.all(|(index, label)| fits(label, index == 0))
+    let mut labels_reversed = text.rsplit('.').enumerate();
+    text.len() <= 253 && labels_reversed.all(|(index, label)| is_valid_label(label, index == 0))
 }
 
-fn tell(
+fn report_notice(
     context: &Context,
-    all: &Judged,
+    resources: &ValidatedNamespace,
     namespace: &str,
     pod: &Value,
-    notice: &Notice,
+    notice: &InjectionFailure,
     message: &'static Message,
 ) {
     let name = pod_name(pod);
-    if !can_begin_a_name(name) {
+    if !is_valid_name_prefix(name) {
         // The API server never creates a pod with this name, so the request is forged. Keep its
         // text out of Events and logs.
         return;
     }
     let reason = notice.reason.as_str();
-    runtime::tell!(
+    runtime::log_event!(
         message,
         namespace,
         pod = name,
         reason,
         note = notice.message
     );
-    let chosen = |member: &&Arc<GroupMember>| notice.members.contains(&member.name_any());
-    for member in all.borrow_owner().members.iter().filter(chosen) {
+    let is_affected = |member: &&Arc<GroupMember>| notice.members.contains(&member.name_any());
+    for member in resources.borrow_owner().members.iter().filter(is_affected) {
         // The pod does not exist yet, so publish the Event on its GroupMember. The pod's creator
         // gets the message from the API server.
         let note = format!("{name}: {reason}: {}", notice.message);
@@ -307,16 +317,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_be_a_pods_name_is_told() {
+    fn validates_pod_name_prefixes() {
         for name in ["web", "web-", "web-0.a", "0"] {
-            assert!(can_begin_a_name(name), "{name}");
+            assert!(is_valid_name_prefix(name), "{name}");
         }
         let long = "a".repeat(254);
-        let no_names = [
+        let invalid_names = [
             "", "Web", "-a", "a.-b", "a-.b", "a..b", "call 555", "a\nb", &long,
         ];
-        for text in no_names {
-            assert!(!can_begin_a_name(text), "{text}");
+        for text in invalid_names {
+            assert!(!is_valid_name_prefix(text), "{text}");
         }
     }
 }

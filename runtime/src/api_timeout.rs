@@ -17,9 +17,9 @@ use tower::{BoxError, Layer, Service};
 /// Limits the wait for the response headers and for each body frame. Watches, followed logs and
 /// exec sessions may stay idle once their response has started.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience(pub Duration);
+pub struct TimeoutLayer(pub Duration);
 
-impl Default for Patience {
+impl Default for TimeoutLayer {
     fn default() -> Self {
         Self(Duration::from_secs(30))
     }
@@ -28,13 +28,13 @@ impl Default for Patience {
 /// The error returned when the API server does not respond within the timeout.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the API server did not respond within {0:?}")]
-struct Silent(Duration);
+struct ResponseTimeout(Duration);
 
-impl<S> Layer<S> for Patience {
-    type Service = Patient<S>;
+impl<S> Layer<S> for TimeoutLayer {
+    type Service = TimeoutService<S>;
 
-    fn layer(&self, inner: S) -> Patient<S> {
-        Patient {
+    fn layer(&self, inner: S) -> TimeoutService<S> {
+        TimeoutService {
             inner,
             limit: self.0,
         }
@@ -43,12 +43,12 @@ impl<S> Layer<S> for Patience {
 
 /// An HTTP client service with the timeouts of a `TimeoutLayer`.
 #[derive(Clone, Debug)]
-pub struct Patient<S> {
+pub struct TimeoutService<S> {
     inner: S,
     limit: Duration,
 }
 
-impl<S, Q, A> Service<Request<Q>> for Patient<S>
+impl<S, Q, A> Service<Request<Q>> for TimeoutService<S>
 where
     S: Service<Request<Q>, Response = Response<A>, Error = BoxError>,
     S::Future: Send + 'static,
@@ -64,16 +64,16 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let (limit, goes_on) = (self.limit, goes_on(request.uri()));
-        let answer = self.inner.call(request);
+        let (limit, streaming) = (self.limit, is_streaming_request(request.uri()));
+        let response = self.inner.call(request);
         Box::pin(async move {
-            let answer = timeout(limit, answer).await;
-            let answer = answer.map_err(|_| Silent(limit))??;
-            Ok(answer.map(|body| {
-                if goes_on {
+            let response = timeout(limit, response).await;
+            let response = response.map_err(|_| ResponseTimeout(limit))??;
+            Ok(response.map(|body| {
+                if streaming {
                     body.map_err(Into::into).boxed_unsync()
                 } else {
-                    Awaited::new(body, limit).boxed_unsync()
+                    TimeoutBody::new(body, limit).boxed_unsync()
                 }
             }))
         })
@@ -81,7 +81,7 @@ where
 }
 
 /// Returns whether the request has an open-ended response: a watch or a followed log.
-fn goes_on(uri: &Uri) -> bool {
+fn is_streaming_request(uri: &Uri) -> bool {
     let mut parameters = uri.query().unwrap_or_default().split('&');
     parameters.any(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
@@ -90,23 +90,23 @@ fn goes_on(uri: &Uri) -> bool {
 }
 
 /// A response body that fails if the gap between two frames exceeds the limit.
-struct Awaited<B> {
+struct TimeoutBody<B> {
     body: Pin<Box<B>>,
     limit: Duration,
-    end: Pin<Box<Sleep>>,
+    deadline: Pin<Box<Sleep>>,
 }
 
-impl<B> Awaited<B> {
+impl<B> TimeoutBody<B> {
     fn new(body: B, limit: Duration) -> Self {
         Self {
             body: Box::pin(body),
             limit,
-            end: Box::pin(sleep(limit)),
+            deadline: Box::pin(sleep(limit)),
         }
     }
 }
 
-impl<B> Body for Awaited<B>
+impl<B> Body for TimeoutBody<B>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
@@ -119,13 +119,13 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Poll::Ready(frame) = self.body.as_mut().poll_frame(context) {
-            let end = Instant::now() + self.limit;
-            self.end.as_mut().reset(end);
+            let deadline = Instant::now() + self.limit;
+            self.deadline.as_mut().reset(deadline);
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let silent = Silent(self.limit);
-        let end = self.end.as_mut().poll(context);
-        end.map(|()| Some(Err(silent.into())))
+        let error = ResponseTimeout(self.limit);
+        let deadline = self.deadline.as_mut().poll(context);
+        deadline.map(|()| Some(Err(error.into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -142,12 +142,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_somebody_follows_may_be_quiet() {
-        let goes_on = |uri: &str| goes_on(&uri.parse().expect("a URI"));
-        assert!(goes_on("/api/v1/pods?&watch=true&timeoutSeconds=290"));
-        assert!(goes_on("/api/v1/namespaces/a/pods/b/log?follow=true"));
-        assert!(!goes_on("/api/v1/pods"));
-        assert!(!goes_on("/api/v1/pods?limit=500&watch=false"));
-        assert!(!goes_on("/api/v1/pods?labelSelector=watch%3Dtrue"));
+    fn only_watch_and_follow_requests_are_streaming() {
+        let streaming = |uri: &str| is_streaming_request(&uri.parse().expect("a URI"));
+        assert!(streaming("/api/v1/pods?&watch=true&timeoutSeconds=290"));
+        assert!(streaming("/api/v1/namespaces/a/pods/b/log?follow=true"));
+        assert!(!streaming("/api/v1/pods"));
+        assert!(!streaming("/api/v1/pods?limit=500&watch=false"));
+        assert!(!streaming("/api/v1/pods?labelSelector=watch%3Dtrue"));
     }
 }

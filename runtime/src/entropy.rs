@@ -22,7 +22,7 @@ pub fn bytes<const N: usize>() -> [u8; N] {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn two_draws_differ() {
+    fn successive_calls_return_different_bytes() {
         assert_ne!(super::bytes::<32>(), super::bytes::<32>());
     }
 }

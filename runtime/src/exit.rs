@@ -13,6 +13,6 @@ pub const CORRUPT: u8 = 10;
 /// A disk write failed (disk full or I/O error).
 pub const DISK: u8 = 11;
 /// The stored data belongs to another key server cluster or application.
-pub const FOREIGN: u8 = 12;
+pub const FOREIGN_DATA: u8 = 12;
 /// Another process holds the lock on the data directory.
 pub const LOCKED: u8 = 13;

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::text;
 use block::Block;
-use der_detection::Binary;
+use der_detection::DerKind;
 
 /// An error from reading a PEM file, with a suggested fix. The message never includes the file's
 /// data.
@@ -23,8 +23,8 @@ use der_detection::Binary;
 pub struct PemError(String);
 
 /// PEM labels of a certificate. The last two are legacy labels (RFC 7468 §5.2).
-const CERTIFICATE: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "X.509 CERTIFICATE"];
-const REVOCATION_LIST: &str = "X509 CRL";
+const CERTIFICATE_LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "X.509 CERTIFICATE"];
+const CRL_LABEL: &str = "X509 CRL";
 
 /// Reads all certificates from the file at `path`, and fails if there are none. The caller should
 /// prefix a [`PemError`] with the file name.
@@ -47,23 +47,23 @@ pub fn read_revocation_lists(
 }
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
-    let octets = std::fs::read(path).map_err(|error| PemError(error.to_string()))?;
-    Ok(Zeroizing::new(octets))
+    let bytes = std::fs::read(path).map_err(|error| PemError(error.to_string()))?;
+    Ok(Zeroizing::new(bytes))
 }
 
 /// Parses all certificates in `bytes`. Fails with a [`PemError`] if there are none or if any is
 /// malformed. `file` is the file name for the commands that error messages suggest.
-pub fn certificates(octets: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    if let Some(binary) = Binary::of(octets) {
-        return Err(PemError(binary.no_certificate(file)));
+pub fn certificates(bytes: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    if let Some(der_kind) = DerKind::detect(bytes) {
+        return Err(PemError(der_kind.certificate_error_message(file)));
     }
-    let text = text::decode_ascii(octets);
-    let blocks = block::all(&text)?;
+    let text = text::decode_ascii(bytes);
+    let blocks = block::parse_all(&text)?;
     let mut found = Vec::new();
     for block in &blocks {
         let command = match block.label {
-            label if CERTIFICATE.contains(&label) => {
-                found.push(CertificateDer::from(block.der()?.to_vec()));
+            label if CERTIFICATE_LABELS.contains(&label) => {
+                found.push(CertificateDer::from(block.decode_der()?.to_vec()));
                 continue;
             }
             "TRUSTED CERTIFICATE" => format!("openssl x509 -in {file} -out {file}.pem"),
@@ -76,39 +76,39 @@ pub fn certificates(octets: &[u8], file: &str) -> Result<Vec<CertificateDer<'sta
         )));
     }
     if found.is_empty() {
-        return Err(missing("certificate", &blocks));
+        return Err(missing_block_error("certificate", &blocks));
     }
     Ok(found)
 }
 
 /// Parses the CRLs in `bytes`. The result may be empty.
 pub fn revocation_lists(
-    octets: &[u8],
+    bytes: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
-    block::all(&text::decode_ascii(octets))?
+    block::parse_all(&text::decode_ascii(bytes))?
         .iter()
-        .filter(|block| block.label == REVOCATION_LIST)
-        .map(|block| Ok(block.der()?.to_vec().into()))
+        .filter(|block| block.label == CRL_LABEL)
+        .map(|block| Ok(block.decode_der()?.to_vec().into()))
         .collect()
 }
 
 /// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format. `file` is the file
 /// name for the commands that error messages suggest.
-pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
-    if let Some(binary) = Binary::of(octets) {
-        return Err(PemError(binary.no_private_key(file)));
+pub fn private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+    if let Some(der_kind) = DerKind::detect(bytes) {
+        return Err(PemError(der_kind.private_key_error_message(file)));
     }
-    let text = text::decode_ascii(octets);
-    let blocks = block::all(&text)?;
+    let text = text::decode_ascii(bytes);
+    let blocks = block::parse_all(&text)?;
     let key = blocks.iter().find(|it| it.label.ends_with("PRIVATE KEY"));
-    let key = key.ok_or_else(|| missing("private key", &blocks))?;
+    let key = key.ok_or_else(|| missing_block_error("private key", &blocks))?;
     if key.encrypted || key.label == "ENCRYPTED PRIVATE KEY" {
         return Err(PemError(format!(
             "the key is encrypted, and passphrases are not supported; decrypt it with `(umask \
              077; openssl pkey -in {file} -out {file}.pem)`"
         )));
     }
-    let der = key.der()?;
+    let der = key.decode_der()?;
     SectionKind::try_from(key.label.as_bytes())
         .ok()
         .and_then(|kind| PrivateKeyDer::from_pem(kind, der.to_vec()))
@@ -120,12 +120,12 @@ pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, 
         })
 }
 
-fn missing(what: &str, blocks: &[Block<'_>]) -> PemError {
+fn missing_block_error(expected: &str, blocks: &[Block<'_>]) -> PemError {
     PemError(match blocks.first() {
         Some(Block { label, .. }) => {
-            format!("contains no PEM {what}; found a {label} block instead")
+            format!("contains no PEM {expected}; found a {label} block instead")
         }
-        None => format!("contains no PEM {what}"),
+        None => format!("contains no PEM {expected}"),
     })
 }
 

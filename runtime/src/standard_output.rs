@@ -15,26 +15,26 @@ pub fn write(text: fmt::Arguments<'_>) -> io::Result<()> {
 }
 
 /// Returns whether an error from [`write()`] only means that the reader closed the pipe.
-pub fn reader_left(error: &io::Error) -> bool {
+pub fn is_broken_pipe(error: &io::Error) -> bool {
     error.kind() == ErrorKind::BrokenPipe
 }
 
 /// Writes a command's short output to stdout. A broken pipe is ignored, so that it does not change
 /// the exit code. Other I/O errors, such as a full disk, are returned.
-pub fn answer(text: fmt::Arguments<'_>) -> io::Result<()> {
+pub fn print_output(text: fmt::Arguments<'_>) -> io::Result<()> {
     match write(text) {
-        Err(error) if reader_left(&error) => Ok(()),
+        Err(error) if is_broken_pipe(&error) => Ok(()),
         written => written,
     }
 }
 
 /// Writes a line to stderr. Errors are ignored, because there is nowhere left to report them.
-pub fn complain(line: fmt::Arguments<'_>) {
+pub fn print_error(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr().lock(), "{line}");
 }
 
 /// Like `eprintln!`, but does not panic. Formats its arguments and calls [`print_error`].
 #[macro_export]
-macro_rules! complain {
-    ($($arguments:tt)+) => { $crate::standard_output::complain(format_args!($($arguments)+)) };
+macro_rules! print_error {
+    ($($arguments:tt)+) => { $crate::standard_output::print_error(format_args!($($arguments)+)) };
 }

@@ -14,13 +14,13 @@ pub enum TextError {
     Binary,
     /// The input is UTF-16 with an odd length or an unpaired surrogate.
     #[error("the file has an incomplete UTF-16 character; save it again as UTF-8")]
-    HalfCharacter,
+    InvalidUtf16,
     /// The input has an ambiguous character in a legacy 8-bit encoding outside a comment.
     #[error(
         "line {line} has an ambiguous character in a legacy encoding such as Latin-1; save the \
          file as UTF-8, for example with `iconv -f LATIN1 -t UTF-8`"
     )]
-    OldEncoding {
+    LegacyEncoding {
         /// The 1-based line number.
         line: usize,
     },
@@ -29,113 +29,109 @@ pub enum TextError {
 /// Reads a file and decodes it with [`decode`]. A [`TextError`] is returned as
 /// [`io::ErrorKind::InvalidData`].
 pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
-    let octets = Zeroizing::new(std::fs::read(path)?);
-    decode(&octets).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    let bytes = Zeroizing::new(std::fs::read(path)?);
+    decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Decodes text in which every character matters, such as YAML, and normalizes line endings to
 /// `\n`. Characters in a legacy encoding are allowed only in `#` comments.
-pub fn decode(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
-    let text = match Wide::of(octets) {
+pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
+    let text = match Utf16::detect(bytes) {
         // The UTF-32LE BOM starts with the UTF-16LE BOM, so check for it first.
-        Some(_) if octets.starts_with(&[0xff, 0xfe, 0, 0]) => return Err(TextError::Binary),
-        Some(wide) if wide.is_damaged() => return Err(TextError::HalfCharacter),
-        Some(wide) => wide.text(),
-        None => narrow(without_mark(octets))?,
+        Some(_) if bytes.starts_with(&[0xff, 0xfe, 0, 0]) => return Err(TextError::Binary),
+        Some(utf16) if utf16.is_malformed() => return Err(TextError::InvalidUtf16),
+        Some(utf16) => utf16.decode_lossy(),
+        None => decode_utf8(strip_utf8_bom(bytes))?,
     };
     if text.contains('\0') {
         return Err(TextError::Binary);
     }
-    Ok(with_line_feeds(&text))
+    Ok(normalize_line_endings(&text))
 }
 
 /// Decodes text in which only ASCII matters, such as PEM or router configurations. Input that is
 /// neither UTF-8 nor UTF-16 is read as Latin-1. Line endings are preserved.
-pub fn decode_ascii(octets: &[u8]) -> Zeroizing<String> {
-    if let Some(wide) = Wide::of(octets) {
-        return wide.text();
+pub fn decode_ascii(bytes: &[u8]) -> Zeroizing<String> {
+    if let Some(utf16) = Utf16::detect(bytes) {
+        return utf16.decode_lossy();
     }
-    let octets = without_mark(octets);
-    match std::str::from_utf8(octets) {
+    let bytes = strip_utf8_bom(bytes);
+    match std::str::from_utf8(bytes) {
         Ok(text) => Zeroizing::new(text.to_owned()),
-        Err(_) => latin(octets),
+        Err(_) => decode_latin1(bytes),
     }
 }
 
 /// Returns an empty string large enough for the decoded `bytes`, so that no reallocation leaves a
 /// copy of a secret. Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
-fn room_for(octets: &[u8]) -> Zeroizing<String> {
-    Zeroizing::new(String::with_capacity(octets.len() * 2))
+fn output_buffer(bytes: &[u8]) -> Zeroizing<String> {
+    Zeroizing::new(String::with_capacity(bytes.len() * 2))
 }
 
 /// UTF-16 input, with its BOM removed.
-struct Wide<'a> {
-    octets: &'a [u8],
-    unit: Unit,
+struct Utf16<'a> {
+    bytes: &'a [u8],
+    decode_unit: DecodeUnit,
 }
 
 /// A function that converts two bytes to a UTF-16 code unit in the input's byte order.
-type Unit = fn([u8; 2]) -> u16;
+type DecodeUnit = fn([u8; 2]) -> u16;
 
-impl<'a> Wide<'a> {
+impl<'a> Utf16<'a> {
     /// Detects UTF-16 by its BOM, or by the zero bytes of ASCII characters. Returns `None` for
     /// other encodings.
-    fn of(octets: &'a [u8]) -> Option<Self> {
-        let half = octets.len() / 2;
-        let zeros = |odd: usize| {
-            let places = octets.iter().skip(odd).step_by(2);
-            half > 1 && places.filter(|octet| **octet == 0).count() > half / 2
+    fn detect(bytes: &'a [u8]) -> Option<Self> {
+        let half = bytes.len() / 2;
+        let mostly_zero = |offset: usize| {
+            let alternate_bytes = bytes.iter().skip(offset).step_by(2);
+            half > 1 && alternate_bytes.filter(|byte| **byte == 0).count() > half / 2
         };
-        let (octets, unit): (&[u8], Unit) = match octets {
+        let (bytes, decode_unit): (&[u8], DecodeUnit) = match bytes {
             [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
             [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
-            _ if zeros(1) && !zeros(0) => (octets, u16::from_le_bytes),
-            _ if zeros(0) && !zeros(1) => (octets, u16::from_be_bytes),
+            _ if mostly_zero(1) && !mostly_zero(0) => (bytes, u16::from_le_bytes),
+            _ if mostly_zero(0) && !mostly_zero(1) => (bytes, u16::from_be_bytes),
             _ => return None,
         };
-        Some(Self { octets, unit })
+        Some(Self { bytes, decode_unit })
     }
 
     fn characters(&self) -> impl Iterator<Item = Option<char>> {
-        let units = self.octets.as_chunks::<2>().0.iter();
-        let characters = char::decode_utf16(units.map(|pair| (self.unit)(*pair)));
+        let units = self.bytes.as_chunks::<2>().0.iter();
+        let characters = char::decode_utf16(units.map(|pair| (self.decode_unit)(*pair)));
         characters.map(Result::ok)
     }
 
-    fn is_damaged(&self) -> bool {
-        !self.octets.len().is_multiple_of(2) || self.characters().any(|it| it.is_none())
+    fn is_malformed(&self) -> bool {
+        !self.bytes.len().is_multiple_of(2) || self.characters().any(|it| it.is_none())
     }
 
-    fn text(&self) -> Zeroizing<String> {
-        let mut text = room_for(self.octets);
+    fn decode_lossy(&self) -> Zeroizing<String> {
+        let mut text = output_buffer(self.bytes);
         let characters = self.characters();
         text.extend(characters.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)));
         text
     }
 }
 
-fn without_mark(octets: &[u8]) -> &[u8] {
-    octets.strip_prefix(b"\xef\xbb\xbf").unwrap_or(octets)
+fn strip_utf8_bom(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
 }
 
 /// Decodes UTF-8, falling back to Latin-1 inside comments.
-fn narrow(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
-    if let Ok(text) = std::str::from_utf8(octets) {
+fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
+    if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(Zeroizing::new(text.to_owned()));
     }
-    let end = if octets.contains(&b'\n') {
-        b'\n'
-    } else {
-        b'\r'
-    };
-    let mut text = room_for(octets);
-    for (index, line) in octets.split_inclusive(|octet| *octet == end).enumerate() {
-        let (code, comment) = line.split_at(comment(line));
+    let end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
+    let mut text = output_buffer(bytes);
+    for (index, line) in bytes.split_inclusive(|byte| *byte == end).enumerate() {
+        let (code, comment) = line.split_at(comment_start(line));
         let code = std::str::from_utf8(code);
-        text.push_str(code.map_err(|_| TextError::OldEncoding { line: index + 1 })?);
+        text.push_str(code.map_err(|_| TextError::LegacyEncoding { line: index + 1 })?);
         match std::str::from_utf8(comment) {
             Ok(comment) => text.push_str(comment),
-            Err(_) => text.push_str(&latin(comment)),
+            Err(_) => text.push_str(&decode_latin1(comment)),
         }
     }
     Ok(text)
@@ -143,25 +139,27 @@ fn narrow(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
 
 /// Returns the offset of a line's comment, or the line's length if it has none. A comment starts at
 /// an unquoted `#` that follows whitespace or begins the line.
-fn comment(line: &[u8]) -> usize {
-    let begins = |at: usize| {
+fn comment_start(line: &[u8]) -> usize {
+    let starts_comment = |at: usize| {
         let before = line.get(..at).unwrap_or_default();
-        let quotes = |quote| before.iter().filter(|octet| **octet == quote).count();
+        let quotes = |quote| before.iter().filter(|byte| **byte == quote).count();
         before.last().is_none_or(u8::is_ascii_whitespace)
             && quotes(b'"').is_multiple_of(2)
             && quotes(b'\'').is_multiple_of(2)
     };
-    let mut signs = (0..line.len()).filter(|at| line.get(*at) == Some(&b'#'));
-    signs.find(|at| begins(*at)).unwrap_or(line.len())
+    let mut hash_positions = (0..line.len()).filter(|at| line.get(*at) == Some(&b'#'));
+    hash_positions
+        .find(|at| starts_comment(*at))
+        .unwrap_or(line.len())
 }
 
-fn latin(octets: &[u8]) -> Zeroizing<String> {
-    let mut text = room_for(octets);
-    text.extend(octets.iter().map(|octet| char::from(*octet)));
+fn decode_latin1(bytes: &[u8]) -> Zeroizing<String> {
+    let mut text = output_buffer(bytes);
+    text.extend(bytes.iter().map(|byte| char::from(*byte)));
     text
 }
 
-fn with_line_feeds(text: &str) -> Zeroizing<String> {
+fn normalize_line_endings(text: &str) -> Zeroizing<String> {
     let mut lines = Zeroizing::new(String::with_capacity(text.len()));
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
@@ -180,64 +178,64 @@ mod tests {
     use super::*;
 
     /// Encodes `text` in each supported Unicode encoding. Returns pairs of encoding name and bytes.
-    fn saved(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+    fn all_encodings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
         let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        let marked = |mark: &[u8], octets: &[u8]| [mark, octets].concat();
+        let with_bom = |bom: &[u8], bytes: &[u8]| [bom, bytes].concat();
         vec![
             ("UTF-8", text.as_bytes().to_vec()),
-            ("UTF-8, mark", marked(b"\xef\xbb\xbf", text.as_bytes())),
-            ("UTF-16LE, mark", marked(b"\xff\xfe", &little)),
-            ("UTF-16BE, mark", marked(b"\xfe\xff", &big)),
+            ("UTF-8, mark", with_bom(b"\xef\xbb\xbf", text.as_bytes())),
+            ("UTF-16LE, mark", with_bom(b"\xff\xfe", &little)),
+            ("UTF-16BE, mark", with_bom(b"\xfe\xff", &big)),
             ("UTF-16LE", little),
             ("UTF-16BE", big),
         ]
     }
 
     #[test]
-    fn every_encoding_and_line_end_gives_the_same_text() {
+    fn decodes_all_encodings_and_line_endings() {
         let text = "name: edge # Köln €\nplace: 東京\n";
         for end in ["\n", "\r\n", "\r"] {
-            for (form, octets) in saved(&text.replace('\n', end)) {
-                let read = decode(&octets).expect(form);
-                assert_eq!(*read, text, "{form}, {end:?}");
+            for (encoding, bytes) in all_encodings(&text.replace('\n', end)) {
+                let read = decode(&bytes).expect(encoding);
+                assert_eq!(*read, text, "{encoding}, {end:?}");
             }
         }
     }
 
     #[test]
-    fn letters_of_old_encodings_are_read_where_they_do_not_matter() {
-        for (octets, text) in [
+    fn accepts_latin1_only_in_comments_or_ascii_mode() {
+        for (bytes, text) in [
             (&b"# K\xf6ln\r\nname: edge\r\n"[..], "# Köln\nname: edge\n"),
             (b"name: \"edge\" # K\xf6ln", "name: \"edge\" # Köln"),
         ] {
-            assert_eq!(decode(octets).expect("a comment").as_str(), text);
+            assert_eq!(decode(bytes).expect("a comment").as_str(), text);
         }
-        for octets in [
+        for bytes in [
             &b"# edge\r\nname: K\xf6ln\r\n"[..],
             b"# edge\rname: \"a # K\xf6ln\"\r",
             b"#\nname: a#K\xf6ln",
         ] {
-            assert_eq!(decode(octets), Err(TextError::OldEncoding { line: 2 }));
+            assert_eq!(decode(bytes), Err(TextError::LegacyEncoding { line: 2 }));
         }
         let router = decode_ascii(b"hostname K\xf6ln\r\n");
         assert_eq!(*router, "hostname Köln\r\n");
     }
 
     #[test]
-    fn what_is_no_text_is_refused_by_name() {
-        let wide: Vec<u8> = "edge"
+    fn rejects_binary_utf32_and_truncated_utf16() {
+        let utf32: Vec<u8> = "edge"
             .chars()
             .flat_map(|c| u32::from(c).to_le_bytes())
             .collect();
-        for octets in [
-            [&b"\xff\xfe\0\0"[..], &wide].concat(),
-            wide,
+        for bytes in [
+            [&b"\xff\xfe\0\0"[..], &utf32].concat(),
+            utf32,
             b"name: edge\0\0".to_vec(),
         ] {
-            assert_eq!(decode(&octets), Err(TextError::Binary), "{octets:?}");
+            assert_eq!(decode(&bytes), Err(TextError::Binary), "{bytes:?}");
         }
-        let half = decode(b"\xff\xfen\0a");
-        assert_eq!(half, Err(TextError::HalfCharacter));
+        let truncated = decode(b"\xff\xfen\0a");
+        assert_eq!(truncated, Err(TextError::InvalidUtf16));
     }
 }

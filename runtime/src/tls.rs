@@ -59,8 +59,8 @@ pub fn fingerprint(certificate: &[u8]) -> String {
         SupportedCipherSuite::Tls12(suite) => suite.common.hash_provider,
         SupportedCipherSuite::Tls13(suite) => suite.common.hash_provider,
     };
-    let octets = hash.hash(certificate);
-    octets
+    let bytes = hash.hash(certificate);
+    bytes
         .as_ref()
         .iter()
         .map(|it| format!("{it:02x}"))
@@ -69,9 +69,9 @@ pub fn fingerprint(certificate: &[u8]) -> String {
 
 /// Builds a server configuration that requires a client certificate from a CA in `files.trust`.
 pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
-    let roots = Arc::new(trust(&files.trust)?);
+    let roots = Arc::new(load_root_store(&files.trust)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .with_crls(revocation_lists(&files.trust)?)
+        .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
         .map_err(|error| file_error(&files.trust, error))?;
@@ -79,7 +79,10 @@ pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| credentials_error(files, error))?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(chain(&files.certificate)?, key(&files.key)?)
+        .with_single_cert(
+            load_certificates(&files.certificate)?,
+            load_private_key(&files.key)?,
+        )
         .map_err(|error| credentials_error(files, error))?;
     // Disable session tickets. A resumed session skips client verification, and the certificate may
     // have expired since.
@@ -94,7 +97,10 @@ pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| credentials_error(files, error))?
         .with_webpki_verifier(server_verifier(files)?)
-        .with_client_auth_cert(chain(&files.certificate)?, key(&files.key)?)
+        .with_client_auth_cert(
+            load_certificates(&files.certificate)?,
+            load_private_key(&files.key)?,
+        )
         .map_err(|error| credentials_error(files, error))
 }
 
@@ -103,28 +109,29 @@ pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
 ///
 /// Most problems are returned as a warning, because peers may trust additional CAs. Fails with
 /// [`TlsError`] if the certificate is expired or not yet valid, since every peer would reject it.
-pub fn doubt(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
+pub fn check_own_certificate(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
     let Ok(name) = ServerName::try_from(host) else {
         return Ok(Some(format!(
             "`{host}` is neither a host name nor an address"
         )));
     };
-    let chain = chain(&files.certificate)?;
-    let Some((own, others)) = chain.split_first() else {
+    let chain = load_certificates(&files.certificate)?;
+    let Some((leaf, intermediates)) = chain.split_first() else {
         return Ok(None);
     };
     let verifier = server_verifier(files)?;
-    let refused = match verifier.verify_server_cert(own, others, &name, &[], UnixTime::now()) {
-        Ok(_) => return Ok(None),
-        Err(Error::InvalidCertificate(refused)) => refused,
-        Err(error) => return Ok(Some(error.to_string())),
-    };
-    match refused {
+    let certificate_error =
+        match verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()) {
+            Ok(_) => return Ok(None),
+            Err(Error::InvalidCertificate(certificate_error)) => certificate_error,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+    match certificate_error {
         CertificateError::Expired
         | CertificateError::ExpiredContext { .. }
         | CertificateError::NotValidYet
         | CertificateError::NotValidYetContext { .. } => {
-            Err(file_error(&files.certificate, refused))
+            Err(file_error(&files.certificate, certificate_error))
         }
         CertificateError::UnknownIssuer => Ok(Some(format!(
             "{} does not chain to a CA in {}; if an intermediate CA issued it, append that CA's \
@@ -132,51 +139,58 @@ pub fn doubt(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
             files.certificate.display(),
             files.trust.display()
         ))),
-        refused => Ok(Some(format!("{}: {refused}", files.certificate.display()))),
+        certificate_error => Ok(Some(format!(
+            "{}: {certificate_error}",
+            files.certificate.display()
+        ))),
     }
 }
 
 fn server_verifier(files: &TlsFiles) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    let roots = Arc::new(trust(&files.trust)?);
+    let roots = Arc::new(load_root_store(&files.trust)?);
     WebPkiServerVerifier::builder_with_provider(roots, provider())
-        .with_crls(revocation_lists(&files.trust)?)
+        .with_crls(load_crls(&files.trust)?)
         .allow_unknown_revocation_status()
         .build()
         .map_err(|error| file_error(&files.trust, error))
 }
 
-fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     pem::read_revocation_lists(path).map_err(|error| file_error(path, error))
 }
 
-fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     pem::read_certificates(path).map_err(|error| file_error(path, error))
 }
 
-fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+fn load_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     pem::read_private_key(path).map_err(|error| file_error(path, error))
 }
 
 /// Loads the CA certificates in a PEM file as a root store.
-pub fn trust(path: &Path) -> Result<RootCertStore, TlsError> {
-    roots(chain(path)?).map_err(|error| file_error(path, error))
+pub fn load_root_store(path: &Path) -> Result<RootCertStore, TlsError> {
+    build_root_store(load_certificates(path)?).map_err(|error| file_error(path, error))
 }
 
 /// Builds a root store from CA certificates.
-pub fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
+pub fn build_root_store(
+    ca_certificates: Vec<CertificateDer<'static>>,
+) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    authorities.into_iter().try_for_each(|it| roots.add(it))?;
+    ca_certificates
+        .into_iter()
+        .try_for_each(|it| roots.add(it))?;
     Ok(roots)
 }
 
 /// Returns a TLS 1.3 client builder that trusts the given CAs. The caller configures client
 /// authentication.
-pub fn client_trusting(
-    authorities: Vec<CertificateDer<'static>>,
+pub fn client_builder(
+    ca_certificates: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
-    Ok(builder.with_root_certificates(roots(authorities)?))
+    Ok(builder.with_root_certificates(build_root_store(ca_certificates)?))
 }
 
 fn file_error(path: &Path, cause: impl ToString) -> TlsError {
@@ -211,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_self_signed_pair_loads_for_both_ends() {
+    fn self_signed_pair_loads_for_client_and_server() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let issued = rcgen::generate_simple_self_signed(["ks-0".to_owned()]).expect("certificate");
         let certificate = write(directory.path(), "c.pem", &issued.cert.pem());
@@ -230,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fingerprint_is_the_published_hash() {
+    fn fingerprint_matches_sha256_test_vector() {
         // The SHA-256 test vector from FIPS 180.
         assert_eq!(
             fingerprint(b"abc"),
@@ -239,10 +253,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_certificates_is_named() {
+    fn error_names_file_without_certificates() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = write(directory.path(), "empty.pem", "nothing here\n");
-        let error = trust(&path).expect_err("no certificate inside");
+        let error = load_root_store(&path).expect_err("no certificate inside");
         assert_eq!(
             error.to_string(),
             format!("{}: contains no PEM certificate", path.display())

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 /// The version of a binary that was not built by `cargo xtask`. Releases never use it.
-const DEVELOPMENT: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
+const DEV_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
 
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
@@ -28,7 +28,7 @@ pub fn set(version: Option<&'static str>, commit: Option<&'static str>) {
 
 /// Returns the version: `0.2.0` for a release, with a suffix for every other build.
 pub fn number() -> &'static str {
-    VERSION.get().copied().unwrap_or(DEVELOPMENT)
+    VERSION.get().copied().unwrap_or(DEV_VERSION)
 }
 
 /// Returns the commit, or an empty string if it is unknown.
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_is_named_behind_the_version_and_an_unknown_one_is_not() {
+    fn version_text_includes_commit_only_if_known() {
         assert_eq!(format("1.2.3", "abcdef1"), "1.2.3 (abcdef1)");
         assert_eq!(format("1.2.3", ""), "1.2.3");
     }
 
     #[test]
-    fn a_plain_cargo_build_does_not_have_the_version_of_a_release() {
+    fn plain_cargo_build_has_dev_version() {
         assert_eq!(
             number().strip_suffix("-dev"),
             Some(env!("CARGO_PKG_VERSION"))

@@ -11,12 +11,12 @@ use serde_saphyr::{Error, UserMessageFormatter};
 pub struct YamlError {
     /// The 1-based line and column of the error, if known.
     pub position: Option<(u64, u64)>,
-    what: String,
+    message: String,
 }
 
 impl fmt::Display for YamlError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.what)
+        formatter.write_str(&self.message)
     }
 }
 
@@ -27,8 +27,8 @@ impl From<Error> for YamlError {
         let error = error.without_snippet();
         let position = error.location();
         Self {
-            position: position.map(|place| (place.line(), place.column())),
-            what: error.render_with_formatter(&UserMessageFormatter),
+            position: position.map(|location| (location.line(), location.column())),
+            message: error.render_with_formatter(&UserMessageFormatter),
         }
     }
 }
@@ -39,11 +39,11 @@ impl From<Error> for YamlError {
 /// common in text pasted from web pages and word processors, are treated as ordinary spaces.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     serde_saphyr::from_str(text)
-        .or_else(|error| meant(text).ok_or(error))
+        .or_else(|error| parse_lenient(text).ok_or(error))
         .map_err(|error| match text.trim() {
             "" => YamlError {
                 position: None,
-                what: "the file is empty".to_owned(),
+                message: "the file is empty".to_owned(),
             },
             _ => error.into(),
         })
@@ -51,19 +51,19 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
 
 /// Retries a document that failed to parse, after replacing non-breaking spaces and removing null
 /// fields.
-fn meant<T: DeserializeOwned>(text: &str) -> Option<T> {
+fn parse_lenient<T: DeserializeOwned>(text: &str) -> Option<T> {
     let mut value = serde_saphyr::from_str(&text.replace('\u{a0}', " ")).ok()?;
-    drop_empty(&mut value);
+    remove_null_fields(&mut value);
     serde_json::from_value(value).ok()
 }
 
-fn drop_empty(value: &mut Value) {
+fn remove_null_fields(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(drop_empty);
+            fields.values_mut().for_each(remove_null_fields);
         }
-        Value::Array(items) => items.iter_mut().for_each(drop_empty),
+        Value::Array(items) => items.iter_mut().for_each(remove_null_fields),
         _ => {}
     }
 }
@@ -82,13 +82,13 @@ mod tests {
         ports: Vec<u16>,
     }
 
-    fn said(text: &str) -> String {
+    fn error_message(text: &str) -> String {
         let error = parse::<Host>(text).expect_err("the document is invalid");
         error.to_string()
     }
 
     #[test]
-    fn empty_fields_and_other_spaces_are_read_as_they_are_meant() {
+    fn accepts_null_fields_and_non_breaking_spaces() {
         let host = |ports: &[u16]| Host {
             name: "edge".to_owned(),
             ports: ports.to_vec(),
@@ -101,24 +101,24 @@ mod tests {
             assert_eq!(parse(text), Ok(host(&[])), "{text:?}");
         }
         assert_eq!(parse("name:\u{a0}edge\nports: [22]"), Ok(host(&[22])));
-        assert!(said("name:\nports: []").contains("null is not allowed here"));
+        assert!(error_message("name:\nports: []").contains("null is not allowed here"));
     }
 
     #[test]
-    fn digits_that_are_a_name_never_become_a_number_and_back() {
+    fn numeric_string_keeps_leading_zeros() {
         assert_eq!(parse::<Host>("name: 0012").expect("a name").name, "0012");
         assert!(parse::<Host>("name: 0012\nports:\n").is_err());
     }
 
     #[test]
-    fn an_empty_file_is_called_so() {
-        assert_eq!(said(" \n"), "the file is empty");
+    fn reports_empty_file() {
+        assert_eq!(error_message(" \n"), "the file is empty");
         assert_eq!(parse::<Vec<Host>>(""), Ok(Vec::new()));
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_place_and_no_advice_for_programmers() {
-        let two = said("name: a\n---\nname: b\n");
+    fn errors_have_position_and_user_facing_message() {
+        let two = error_message("name: a\n---\nname: b\n");
         assert!(two.contains("multiple found"), "{two}");
         let error = parse::<Host>("name: a\nport: 1\n").expect_err("no such field");
         assert_eq!(error.position.map(|(line, _)| line), Some(2));

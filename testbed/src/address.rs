@@ -10,10 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const MEMBERS_PER_BLOCK: u16 = 250;
 
 /// Maximum number of key servers per lab.
-pub const MAXIMUM_KEY_SERVERS: u16 = 32;
+pub const MAX_KEY_SERVERS: u16 = 32;
 
 /// Maximum number of members per lab.
-pub const MAXIMUM_MEMBERS: u16 = 1000;
+pub const MAX_MEMBERS: u16 = 1000;
 
 /// The IPv4 and IPv6 addresses of a node and of its default gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -31,23 +31,23 @@ pub struct NodeAddresses {
 impl NodeAddresses {
     /// Returns the addresses of the key server with this 0-based index.
     pub fn key_server(index: u16) -> Self {
-        Self::on_network([172, 20, low_octet(index)], [0xfd00, 0x20, index])
+        Self::from_prefixes([172, 20, low_byte(index)], [0xfd00, 0x20, index])
     }
 
     /// Returns the addresses of the member with this 1-based number.
     pub fn member(number: u16) -> Self {
         let position = number.saturating_sub(1);
-        let block = low_octet(1 + position / MEMBERS_PER_BLOCK);
-        let network = low_octet(1 + position % MEMBERS_PER_BLOCK);
-        Self::on_network([10, block, network], [0xfd00, 0x1, number])
+        let block = low_byte(1 + position / MEMBERS_PER_BLOCK);
+        let network = low_byte(1 + position % MEMBERS_PER_BLOCK);
+        Self::from_prefixes([10, block, network], [0xfd00, 0x1, number])
     }
 
     /// Returns the node's IPv4 and IPv6 addresses.
-    pub fn both(&self) -> [IpAddr; 2] {
+    pub fn ips(&self) -> [IpAddr; 2] {
         [self.ipv4.into(), self.ipv6.into()]
     }
 
-    fn on_network(v4: [u8; 3], v6: [u16; 3]) -> Self {
+    fn from_prefixes(v4: [u8; 3], v6: [u16; 3]) -> Self {
         let ipv4 = |host| Ipv4Addr::new(v4[0], v4[1], v4[2], host);
         let ipv6 = |host| Ipv6Addr::new(v6[0], v6[1], v6[2], 0, 0, 0, 0, host);
         Self {
@@ -60,7 +60,7 @@ impl NodeAddresses {
 }
 
 /// Returns the low byte of `value`. The lab's size limits keep all values below 256.
-fn low_octet(value: u16) -> u8 {
+fn low_byte(value: u16) -> u8 {
     value.to_be_bytes()[1]
 }
 
@@ -84,8 +84,8 @@ mod tests {
 
     #[test]
     fn no_two_nodes_share_an_address() {
-        let key_servers = (0..MAXIMUM_KEY_SERVERS).map(NodeAddresses::key_server);
-        let members = (1..=MAXIMUM_MEMBERS).map(NodeAddresses::member);
+        let key_servers = (0..MAX_KEY_SERVERS).map(NodeAddresses::key_server);
+        let members = (1..=MAX_MEMBERS).map(NodeAddresses::member);
         let all: Vec<_> = key_servers.chain(members).collect();
         let ipv4: BTreeSet<_> = all.iter().map(|node| node.ipv4).collect();
         let ipv6: BTreeSet<_> = all.iter().map(|node| node.ipv6).collect();

@@ -56,7 +56,7 @@ pub enum LabError {
     },
     /// A lab process exited unexpectedly.
     #[error("{node} exited while {waiting_for}; last lines of {log}:\n{tail}", log = log.display())]
-    ProcessEnded {
+    ProcessExited {
         node: String,
         waiting_for: String,
         log: PathBuf,

@@ -15,132 +15,132 @@ use zeroize::Zeroizing;
 use super::error::LabError;
 
 /// The getvpn kinds. They are never skipped, even if their `apiVersion` is misspelled.
-const OURS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
+const GETVPN_KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
 /// Maximum size of a manifest file. A typical resource takes a few hundred bytes.
-const MOST_OCTETS: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 /// File extensions that are read from a directory, as in kubectl.
-const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// The getvpn objects from a set of files, and the names of the skipped objects.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct LoadedManifests {
     pub(super) manifests: Manifests,
     /// Skipped objects that only a cluster needs, such as ``Namespace `wan` ``.
-    pub(super) others: Vec<String>,
+    pub(super) skipped: Vec<String>,
 }
 
 /// Loads the manifests in `files`. `-` means stdin, and a directory is expanded to its files.
 ///
 /// Fails with all validation errors, or if a file cannot be read.
-pub(super) fn read(files: &[PathBuf]) -> Result<Found, LabError> {
-    let mut found = Found::default();
-    let mut mistakes = Vec::new();
-    for (name, text) in texts(files)? {
-        let (own, others) = without_others(&text);
-        let only_others = !others.is_empty()
-            && own
+pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
+    let mut loaded = LoadedManifests::default();
+    let mut messages = Vec::new();
+    for (name, text) in read_files(files)? {
+        let (filtered, skipped) = blank_unrelated_documents(&text);
+        let all_skipped = !skipped.is_empty()
+            && filtered
                 .lines()
                 .all(|line| line.is_empty() || line.starts_with('#'));
-        found.others.extend(others);
-        if only_others {
+        loaded.skipped.extend(skipped);
+        if all_skipped {
             continue;
         }
-        match crds::load(&name, &own) {
+        match crds::load(&name, &filtered) {
             Ok(manifests) => {
-                let all = &mut found.manifests;
+                let all = &mut loaded.manifests;
                 all.groups.extend(manifests.groups);
                 all.security_associations
                     .extend(manifests.security_associations);
                 all.members.extend(manifests.members);
             }
-            Err(errors) => mistakes.push(errors.to_string()),
+            Err(errors) => messages.push(errors.to_string()),
         }
     }
-    mistakes.extend(repeated(&found.manifests));
-    if mistakes.is_empty() {
-        Ok(found)
+    messages.extend(find_duplicates(&loaded.manifests));
+    if messages.is_empty() {
+        Ok(loaded)
     } else {
-        Err(LabError::Usage(mistakes.join("\n")))
+        Err(LabError::Usage(messages.join("\n")))
     }
 }
 
 /// Returns the name and content of each input file.
-fn texts(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, LabError> {
-    let unreadable = |path: &Path, error: std::io::Error| {
+fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, LabError> {
+    let read_error = |path: &Path, error: std::io::Error| {
         LabError::Usage(format!("cannot read {}: {error}", path.display()))
     };
     let mut texts = Vec::new();
     for path in files {
         if path == Path::new("-") {
             let text = read_text(std::io::stdin())
-                .map_err(|error| unreadable(Path::new("standard input"), error))?;
+                .map_err(|error| read_error(Path::new("standard input"), error))?;
             texts.push(("standard input".to_owned(), text));
             continue;
         }
         let mut paths = vec![path.clone()];
         if path.is_dir() {
-            let entries = std::fs::read_dir(path).map_err(|error| unreadable(path, error))?;
-            let wanted = |path: &PathBuf| {
+            let entries = std::fs::read_dir(path).map_err(|error| read_error(path, error))?;
+            let is_manifest = |path: &PathBuf| {
                 path.is_file()
-                    && path
-                        .extension()
-                        .is_some_and(|it| ENDINGS.iter().any(|ending| it == *ending))
+                    && path.extension().is_some_and(|it| {
+                        MANIFEST_EXTENSIONS.iter().any(|extension| it == *extension)
+                    })
             };
             paths = entries
                 .filter_map(|entry| Some(entry.ok()?.path()))
-                .filter(wanted)
+                .filter(is_manifest)
                 .collect();
             paths.sort();
         }
         for path in paths {
             let text = File::open(&path)
                 .and_then(read_text)
-                .map_err(|error| unreadable(&path, error))?;
+                .map_err(|error| read_error(&path, error))?;
             texts.push((path.display().to_string(), text));
         }
     }
     Ok(texts)
 }
 
-fn read_text(from: impl Read) -> std::io::Result<Zeroizing<String>> {
-    let octets = Zeroizing::new(read_octets(from)?);
-    text::decode(&octets).map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error))
+fn read_text(reader: impl Read) -> std::io::Result<Zeroizing<String>> {
+    let bytes = Zeroizing::new(read_limited(reader)?);
+    text::decode(&bytes).map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error))
 }
 
 /// Reads a whole input file, stopping as soon as it exceeds the size limit.
 ///
 /// Fails on an I/O error or if the file is too large.
-pub fn read_octets(from: impl Read) -> std::io::Result<Vec<u8>> {
-    let mut octets = Vec::new();
-    from.take(MOST_OCTETS + 1).read_to_end(&mut octets)?;
-    if octets.len() as u64 > MOST_OCTETS {
-        let message = format!("file is larger than {} MiB; split it", MOST_OCTETS >> 20);
+pub fn read_limited(reader: impl Read) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    reader.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        let message = format!("file is larger than {} MiB; split it", MAX_FILE_BYTES >> 20);
         return Err(std::io::Error::new(ErrorKind::FileTooLarge, message));
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
 /// Replaces non-getvpn documents with blank lines, so that errors keep their line numbers. Returns
 /// the resulting text and the names of the skipped objects.
-fn without_others(text: &str) -> (String, Vec<String>) {
+fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
     let lines: Vec<&str> = text.lines().collect();
     let mut kept = Vec::new();
-    let mut others = Vec::new();
+    let mut skipped = Vec::new();
     for document in lines.chunk_by(|_, next| !begins_document(next)) {
-        match foreign(&document.join("\n")) {
+        match unrelated_object_name(&document.join("\n")) {
             Some(object) => {
-                others.push(object);
+                skipped.push(object);
                 kept.extend(document.iter().map(|_| ""));
             }
             None => kept.extend(document),
         }
     }
-    (kept.join("\n") + "\n", others)
+    (kept.join("\n") + "\n", skipped)
 }
 
 /// Returns the kind and name of a non-getvpn object. Returns `None` for unparsable documents, so
 /// that the loader reports their errors.
-fn foreign(document: &str) -> Option<String> {
+fn unrelated_object_name(document: &str) -> Option<String> {
     // Recognize getvpn objects without parsing, which is slow for thousands of documents.
     let own = format!("apiVersion: {}/", crds::GROUP);
     if document.lines().any(|line| line.starts_with(&own)) {
@@ -149,7 +149,7 @@ fn foreign(document: &str) -> Option<String> {
     let object: Value = serde_saphyr::from_str(document).ok()?;
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str);
     let (version, kind) = (text("/apiVersion")?, text("/kind")?);
-    let own = version.starts_with(crds::GROUP) || OURS.contains(&kind);
+    let own = version.starts_with(crds::GROUP) || GETVPN_KINDS.contains(&kind);
     // Keep a `List`, because it may contain getvpn objects.
     (!own && kind != "List").then(|| match text("/metadata/name") {
         Some(name) => format!("{kind} `{name}`"),
@@ -159,7 +159,7 @@ fn foreign(document: &str) -> Option<String> {
 
 /// Returns an error message for each object that is defined in two files. The loader detects
 /// duplicates within one file.
-fn repeated(manifests: &Manifests) -> Vec<String> {
+fn find_duplicates(manifests: &Manifests) -> Vec<String> {
     let groups = manifests.groups.iter();
     let groups = groups.map(|it| ("GetVpnGroup", &it.metadata));
     let associations = manifests.security_associations.iter();
@@ -183,23 +183,26 @@ mod tests {
     use super::*;
 
     const GROUP: &str = "apiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: { name: wan }\nspec: { groupID: 7, keyServers: {} }\n";
-    const OTHERS: &str = "apiVersion: v1\nkind: Namespace\nmetadata: { name: wan }\n---\napiVersion: v1\nkind: Secret\nmetadata: { name: psk }\nstringData: { a: b }\n";
+    const UNRELATED_OBJECTS: &str = "apiVersion: v1\nkind: Namespace\nmetadata: { name: wan }\n---\napiVersion: v1\nkind: Secret\nmetadata: { name: psk }\nstringData: { a: b }\n";
 
     #[test]
-    fn objects_of_others_are_passed_over_and_mistakes_keep_their_lines() {
+    fn skips_unrelated_objects_and_preserves_error_lines() {
         let home = tempfile::tempdir().expect("directory");
         let file = |name: &str, text: &str| {
             let path = home.path().join(name);
             std::fs::write(&path, text).expect("written");
             path
         };
-        file("a.yaml", OTHERS);
-        file("b.yaml", &format!("# Ours.\n{OTHERS}---\n{GROUP}"));
+        file("a.yaml", UNRELATED_OBJECTS);
+        file(
+            "b.yaml",
+            &format!("# Ours.\n{UNRELATED_OBJECTS}---\n{GROUP}"),
+        );
         file("notes.txt", "not YAML: [");
         let found = read(&[home.path().to_owned()]).expect("the directory should load");
         assert_eq!(found.manifests.groups.len(), 1);
         assert_eq!(
-            found.others,
+            found.skipped,
             [
                 "Namespace `wan`",
                 "Secret `psk`",
@@ -208,7 +211,10 @@ mod tests {
             ]
         );
 
-        let wrong = format!("{OTHERS}---\n{}", GROUP.replace("groupID: 7", "groupId: 7"));
+        let wrong = format!(
+            "{UNRELATED_OBJECTS}---\n{}",
+            GROUP.replace("groupID: 7", "groupId: 7")
+        );
         let error = read(&[file("wrong.yaml", &wrong)])
             .expect_err("an unknown field")
             .to_string();

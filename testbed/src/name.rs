@@ -20,7 +20,7 @@ const NAMESPACE_PREFIX: &str = "gvl-";
 const CORE: &str = "core";
 
 /// Maximum length of a lab name, in characters.
-pub const MAXIMUM_LENGTH: usize = 30;
+pub const MAX_NAME_LEN: usize = 30;
 
 /// A validated lab name: 1 to 30 characters from `a-z`, `0-9` and `-`, starting with a letter or
 /// digit.
@@ -30,7 +30,7 @@ pub struct LabName(String);
 /// The error returned for an invalid lab name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "lab name `{0}` must be 1 to {MAXIMUM_LENGTH} characters of a-z, 0-9 and `-`, and start with a letter or a digit"
+    "lab name `{0}` must be 1 to {MAX_NAME_LEN} characters of a-z, 0-9 and `-`, and start with a letter or a digit"
 )]
 pub struct InvalidLabName(String);
 
@@ -40,7 +40,7 @@ impl FromStr for LabName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let valid = !text.is_empty()
-            && text.len() <= MAXIMUM_LENGTH
+            && text.len() <= MAX_NAME_LEN
             && text.bytes().all(allowed)
             && !text.starts_with('-');
         if valid {
@@ -83,11 +83,11 @@ impl LabName {
 
     /// Returns whether the named network namespace belongs to this lab.
     pub fn owns_namespace(&self, namespace: &str) -> bool {
-        Self::of_namespace(namespace).is_some_and(|owner| owner == *self)
+        Self::from_namespace(namespace).is_some_and(|owner| owner == *self)
     }
 
     /// Extracts the lab name from the name of a network namespace.
-    pub fn of_namespace(namespace: &str) -> Option<Self> {
+    pub fn from_namespace(namespace: &str) -> Option<Self> {
         let (lab, _node) = namespace.strip_prefix(NAMESPACE_PREFIX)?.split_once('.')?;
         lab.parse().ok()
     }
@@ -98,14 +98,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_could_leave_the_state_directory_is_refused() {
+    fn rejects_invalid_names_and_path_traversal() {
         for text in ["", "..", "a/b", "Upper", "-x", "a b", &"x".repeat(31)] {
             assert!(text.parse::<LabName>().is_err(), "{text:?} was accepted");
         }
     }
 
     #[test]
-    fn a_namespace_belongs_to_exactly_the_lab_that_named_it() {
+    fn lab_owns_only_its_own_namespaces() {
         let short: LabName = "demo".parse().expect("valid");
         let long: LabName = "demo-core".parse().expect("valid");
         assert!(short.owns_namespace(&short.core_namespace()));

@@ -11,10 +11,10 @@ use std::time::Duration;
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 
-use super::address::{MAXIMUM_KEY_SERVERS, MAXIMUM_MEMBERS, NodeAddresses};
+use super::address::{MAX_KEY_SERVERS, MAX_MEMBERS, NodeAddresses};
 use super::error::LabError;
 use super::resources::Resources;
-use super::site::{self, BEHIND_ANNOTATION, Front, Site};
+use super::site::{self, BEHIND_ANNOTATION, GatewaySpec, Site};
 
 /// GroupMember annotation with a member count or a list of member names.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
@@ -81,14 +81,14 @@ impl Plan {
     ///
     /// Fails on an invalid annotation, a dangling reference or too many nodes.
     pub fn new(resources: &Resources, members: Option<u16>) -> Result<Self, LabError> {
-        let clusters = clusters(&resources.groups)?;
+        let clusters = plan_clusters(&resources.groups)?;
         let groups = resources
             .groups
             .iter()
-            .map(|group| group_plan(resources, group, &clusters))
+            .map(|group| plan_group(resources, group, &clusters))
             .collect::<Result<Vec<_>, _>>()?;
-        let members = members_plan(&resources.members, &groups, members)?;
-        let sites = sites_plan(&members, &clusters)?;
+        let members = plan_members(&resources.members, &groups, members)?;
+        let sites = plan_sites(&members, &clusters)?;
         Ok(Self {
             clusters,
             groups,
@@ -99,7 +99,7 @@ impl Plan {
 
     /// Returns the members that act as gateways for a node or host. Empty if the node is attached
     /// directly to the core router.
-    pub fn in_front_of(&self, name: &str) -> Vec<String> {
+    pub fn gateways_for(&self, name: &str) -> Vec<String> {
         let site = self.sites.iter().find(|site| site.name == name);
         let gateways = site.into_iter().flat_map(|site| &site.gateways);
         gateways.map(|gateway| gateway.member.clone()).collect()
@@ -121,17 +121,17 @@ fn member_name(member: &GroupMember) -> &str {
     member.metadata.name.as_deref().unwrap_or_default()
 }
 
-fn sites_plan(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Site>, LabError> {
+fn plan_sites(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Site>, LabError> {
     let key_servers = clusters.iter().flat_map(|cluster| &cluster.key_servers);
     let key_servers = key_servers.map(|it| (it.name.as_str(), it.addresses));
-    let others = members.iter().map(|it| (it.name.as_str(), it.addresses));
-    let nodes: Vec<_> = key_servers.chain(others).collect();
-    let mut fronts = Vec::new();
+    let member_nodes = members.iter().map(|it| (it.name.as_str(), it.addresses));
+    let nodes: Vec<_> = key_servers.chain(member_nodes).collect();
+    let mut gateways = Vec::new();
     for member in members {
         for (_, resource) in &member.memberships {
             let annotations = resource.metadata.annotations.as_ref();
             if let Some(annotation) = annotation(annotations, BEHIND_ANNOTATION) {
-                fronts.push(Front {
+                gateways.push(GatewaySpec {
                     member: &member.name,
                     addresses: member.addresses,
                     annotation,
@@ -139,10 +139,10 @@ fn sites_plan(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Si
             }
         }
     }
-    site::sites(&fronts, &nodes)
+    site::parse_sites(&gateways, &nodes)
 }
 
-fn clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
+fn plan_clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
     let mut clusters = Vec::new();
     let mut index = 0_u16;
     for group in groups {
@@ -156,10 +156,10 @@ fn clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
         };
         let mut planned = Vec::new();
         for ordinal in 0..key_servers.replicas {
-            let stepped = u8::try_from(ordinal)
+            let decrement = u8::try_from(ordinal)
                 .unwrap_or(u8::MAX)
                 .saturating_mul(PRIORITY_STEP);
-            let chosen = key_servers
+            let configured = key_servers
                 .priorities
                 .iter()
                 .find(|priority| priority.ordinal.0 == ordinal)
@@ -167,12 +167,12 @@ fn clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
             planned.push(KeyServerPlan {
                 name: format!("{prefix}-{ordinal}"),
                 addresses: NodeAddresses::key_server(index),
-                priority: chosen.unwrap_or(FIRST_PRIORITY.saturating_sub(stepped)),
+                priority: configured.unwrap_or(FIRST_PRIORITY.saturating_sub(decrement)),
             });
             index += 1;
-            if index > MAXIMUM_KEY_SERVERS {
+            if index > MAX_KEY_SERVERS {
                 return Err(LabError::Usage(format!(
-                    "a lab has at most {MAXIMUM_KEY_SERVERS} key servers"
+                    "a lab has at most {MAX_KEY_SERVERS} key servers"
                 )));
             }
         }
@@ -184,7 +184,7 @@ fn clusters(groups: &[GetVpnGroup]) -> Result<Vec<ClusterPlan>, LabError> {
     Ok(clusters)
 }
 
-fn group_plan(
+fn plan_group(
     resources: &Resources,
     group: &GetVpnGroup,
     clusters: &[ClusterPlan],
@@ -201,8 +201,8 @@ fn group_plan(
         )));
     };
     if let Some(text) = annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
-        let factor = time_scale(name, text)?;
-        scale(&mut policy, factor);
+        let factor = parse_time_scale(name, text)?;
+        scale_timers(&mut policy, factor);
     }
     Ok(GroupPlan {
         resource: group.clone(),
@@ -215,7 +215,7 @@ fn annotation<'a>(all: Option<&'a BTreeMap<String, String>>, name: &str) -> Opti
     all?.get(name).map(String::as_str)
 }
 
-fn time_scale(group: &str, text: &str) -> Result<f64, LabError> {
+fn parse_time_scale(group: &str, text: &str) -> Result<f64, LabError> {
     match text.parse::<f64>() {
         Ok(factor) if factor > 0.0 && factor <= 1.0 => Ok(factor),
         _ => Err(LabError::Usage(format!(
@@ -225,34 +225,34 @@ fn time_scale(group: &str, text: &str) -> Result<f64, LabError> {
 }
 
 /// Multiplies all timers in `policy` by `factor`, clamping each to a workable minimum.
-fn scale(policy: &mut GroupPolicy, factor: f64) {
-    let milliseconds = |value: u64, least: u64| -> u64 {
+fn scale_timers(policy: &mut GroupPolicy, factor: f64) {
+    let milliseconds = |value: u64, min: u64| -> u64 {
         let scaled = Duration::from_millis(value).mul_f64(factor).as_millis();
-        u64::try_from(scaled).unwrap_or(u64::MAX).max(least)
+        u64::try_from(scaled).unwrap_or(u64::MAX).max(min)
     };
-    let short = |value: u32, least: u64| -> u32 {
-        u32::try_from(milliseconds(u64::from(value), least)).unwrap_or(u32::MAX)
+    let milliseconds_u32 = |value: u32, min: u64| -> u32 {
+        u32::try_from(milliseconds(u64::from(value), min)).unwrap_or(u32::MAX)
     };
-    let seconds = |value: u32, least: u64| -> u32 {
+    let seconds = |value: u32, min: u64| -> u32 {
         let scaled = milliseconds(
             u64::from(value).saturating_mul(1000),
-            least.saturating_mul(1000),
+            min.saturating_mul(1000),
         );
         u32::try_from(scaled.div_ceil(1000)).unwrap_or(u32::MAX)
     };
-    policy.activation_delay_ms = short(policy.activation_delay_ms, 200);
-    policy.deactivation_delay_ms = short(policy.deactivation_delay_ms, 500);
+    policy.activation_delay_ms = milliseconds_u32(policy.activation_delay_ms, 200);
+    policy.deactivation_delay_ms = milliseconds_u32(policy.deactivation_delay_ms, 500);
     let rekey = &mut policy.rekey;
     rekey.kek_lifetime_seconds = seconds(rekey.kek_lifetime_seconds, 10);
     rekey.lead_time_seconds = seconds(rekey.lead_time_seconds, 1);
-    rekey.retransmit_period_ms = short(rekey.retransmit_period_ms, 200);
-    rekey.acknowledgement_timeout_ms = short(rekey.acknowledgement_timeout_ms, 300);
+    rekey.retransmit_period_ms = milliseconds_u32(rekey.retransmit_period_ms, 200);
+    rekey.acknowledgement_timeout_ms = milliseconds_u32(rekey.acknowledgement_timeout_ms, 300);
     for association in &mut policy.security_associations {
         association.lifetime_ms = milliseconds(association.lifetime_ms, 2_000);
     }
 }
 
-fn members_plan(
+fn plan_members(
     resources: &[GroupMember],
     groups: &[GroupPlan],
     count: Option<u16>,
@@ -260,23 +260,23 @@ fn members_plan(
     let mut memberships: BTreeMap<u16, Vec<(usize, GroupMember)>> = BTreeMap::new();
     let mut last = 0_u16;
     for resource in resources {
-        let (name, wanted) = (member_name(resource), &resource.spec.group_ref.name);
-        let is_wanted = |group: &GroupPlan| group_name(&group.resource) == wanted;
-        let Some(group) = groups.iter().position(is_wanted) else {
+        let (name, group_ref) = (member_name(resource), &resource.spec.group_ref.name);
+        let is_referenced = |group: &GroupPlan| group_name(&group.resource) == group_ref;
+        let Some(group) = groups.iter().position(is_referenced) else {
             return Err(LabError::Usage(format!(
-                "GroupMember `{name}` names the group `{wanted}`, which is not in this file"
+                "GroupMember `{name}` names the group `{group_ref}`, which is not in this file"
             )));
         };
         let numbers = member_numbers(resource, count, last)?;
         last = numbers.iter().copied().max().unwrap_or(0).max(last);
-        if last > MAXIMUM_MEMBERS {
+        if last > MAX_MEMBERS {
             return Err(LabError::Usage(format!(
-                "a lab has at most {MAXIMUM_MEMBERS} members"
+                "a lab has at most {MAX_MEMBERS} members"
             )));
         }
         for number in numbers {
-            let of_member = memberships.entry(number).or_default();
-            of_member.push((group, resource.clone()));
+            let member_groups = memberships.entry(number).or_default();
+            member_groups.push((group, resource.clone()));
         }
     }
     Ok(memberships
@@ -304,12 +304,12 @@ fn member_numbers(
     }
     let invalid = || {
         LabError::Usage(format!(
-            "GroupMember `{}`: annotation {MEMBERS_ANNOTATION} is `{}`; it must be a number from 1 to {MAXIMUM_MEMBERS}, or names such as `m-1,m-2`",
+            "GroupMember `{}`: annotation {MEMBERS_ANNOTATION} is `{}`; it must be a number from 1 to {MAX_MEMBERS}, or names such as `m-1,m-2`",
             member_name(resource),
             text.unwrap_or_default(),
         ))
     };
-    let in_range = |number: &u16| (1..=MAXIMUM_MEMBERS).contains(number);
+    let in_range = |number: &u16| (1..=MAX_MEMBERS).contains(number);
     match (text, named) {
         (None, _) => Ok(following(DEFAULT_MEMBERS)),
         (Some(_), Some(names)) => names

@@ -19,7 +19,7 @@ pub struct Resources {
     /// Validation warnings, such as rules that never match; one sentence each.
     pub warnings: Vec<String>,
     /// Skipped objects that only a cluster needs, such as ``Secret `wan-psk` ``.
-    pub others: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 impl Resources {
@@ -31,34 +31,34 @@ impl Resources {
     pub fn load(files: &[PathBuf]) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
         let names = Vec::from_iter(names).join(", ");
-        let found = manifests::read(files)?;
+        let loaded = manifests::read(files)?;
         let mut resources = Self {
-            groups: found.manifests.groups,
-            security_associations: found.manifests.security_associations,
-            members: found.manifests.members,
+            groups: loaded.manifests.groups,
+            security_associations: loaded.manifests.security_associations,
+            members: loaded.manifests.members,
             warnings: Vec::new(),
-            others: found.others,
+            skipped: loaded.skipped,
         };
         if resources.groups.is_empty() {
             return Err(LabError::Usage(format!(
                 "{names}: there is no GetVpnGroup in this file"
             )));
         }
-        let judgement = resources.judge();
-        let mut findings: Vec<_> = judgement.rejections().collect();
+        let validation = resources.validate();
+        let mut errors: Vec<_> = validation.rejections().collect();
         // Report `NoSecurityAssociations` last, because it is a consequence of the other errors.
-        findings.sort_by_key(|rejection| rejection.reason == Reason::NoSecurityAssociations);
-        let findings: Vec<String> = findings
+        errors.sort_by_key(|rejection| rejection.reason == Reason::NoSecurityAssociations);
+        let errors: Vec<String> = errors
             .into_iter()
             .map(|rejection| format!("{names}: {rejection}"))
             .collect();
-        if !findings.is_empty() {
-            return Err(LabError::Usage(findings.join("\n")));
+        if !errors.is_empty() {
+            return Err(LabError::Usage(errors.join("\n")));
         }
-        let accepted = judgement
+        let accepted = validation
             .groups
             .iter()
-            .filter_map(|judged| judged.outcome.as_ref().ok());
+            .filter_map(|group| group.outcome.as_ref().ok());
         let warnings: Vec<String> = accepted
             .flat_map(|validated| &validated.warnings)
             .map(|(association, warning)| format!("SecurityAssociation `{association}`: {warning}"))
@@ -70,16 +70,16 @@ impl Resources {
     /// Returns the warnings, plus a note that lists any skipped objects.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.warnings.clone();
-        if !self.others.is_empty() {
-            let others = self.others.join(", ");
+        if !self.skipped.is_empty() {
+            let skipped = self.skipped.join(", ");
             notes.push(format!(
-                "skipped objects that only a cluster needs: {others}"
+                "skipped objects that only a cluster needs: {skipped}"
             ));
         }
         notes
     }
 
-    fn judge(&self) -> namespace::Judgement<'_> {
+    fn validate(&self) -> namespace::ValidationReport<'_> {
         namespace::validate(&self.groups, &self.security_associations, &self.members)
     }
 
@@ -95,8 +95,8 @@ impl Resources {
                 "GetVpnGroup `{name}` has `externalKeyServers`, which define its policy; remove this group from the input"
             )));
         }
-        let judgement = self.judge();
-        let validated = judgement.group(name).ok_or_else(|| {
+        let validation = self.validate();
+        let validated = validation.group(name).ok_or_else(|| {
             LabError::Usage(format!("there is no GetVpnGroup `{name}` in this file"))
         })?;
         policy::build(validated)

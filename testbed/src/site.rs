@@ -17,18 +17,18 @@ use super::error::LabError;
 pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
 /// Offset of the host's address within its site network, as in `10.101.0.10` and `fd00:2:1::10`.
-const HOST_IPV4: u32 = 10;
-const HOST_IPV6: u128 = 0x10;
+const HOST_OFFSET_IPV4: u32 = 10;
+const HOST_OFFSET_IPV6: u128 = 0x10;
 /// IPv4 and IPv6 prefix lengths of a node's subnet.
-const NODE_PREFIXES: (u8, u8) = (24, 64);
+const NODE_PREFIX_LENS: (u8, u8) = (24, 64);
 /// Maximum IPv4 and IPv6 prefix lengths that leave enough addresses for a host and its gateways.
-const LONGEST_PREFIXES: (u8, u8) = (27, 120);
+const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
 /// Maximum length of a site name. The name is also used for a gateway's interface, which the kernel
 /// limits to 15 characters.
-const LONGEST_NAME: usize = 15;
+const MAX_NAME_LEN: usize = 15;
 /// Names that a site cannot use, because they have another meaning in a network namespace or a lab
 /// command.
-const TAKEN: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
+const RESERVED_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
 
 /// A network behind one or more gateway members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Gateway {
 
 /// A member and the value of its GroupMember's `behind` annotation.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Front<'a> {
+pub(super) struct GatewaySpec<'a> {
     pub(super) member: &'a str,
     pub(super) addresses: NodeAddresses,
     pub(super) annotation: &'a str,
@@ -65,25 +65,25 @@ pub(super) struct Front<'a> {
 /// Builds the sites from the members' annotations. `nodes` lists all nodes of the lab.
 ///
 /// Fails if an annotation is invalid.
-pub(super) fn sites(
-    fronts: &[Front<'_>],
+pub(super) fn parse_sites(
+    specs: &[GatewaySpec<'_>],
     nodes: &[(&str, NodeAddresses)],
 ) -> Result<Vec<Site>, LabError> {
     let mut sites: Vec<Site> = Vec::new();
-    for front in fronts {
-        let wrong = |item: &str, problem: &str| {
+    for spec in specs {
+        let invalid = |item: &str, problem: &str| {
             LabError::Usage(format!(
                 "{}: annotation {BEHIND_ANNOTATION}: `{item}` {problem}",
-                front.member
+                spec.member
             ))
         };
-        for item in front.annotation.split(',').map(str::trim) {
+        for item in spec.annotation.split(',').map(str::trim) {
             let (name, network) = match item.split_once('=') {
                 Some((name, network)) => {
                     let problem =
                         "has an invalid network; expected a value such as `paris=10.101.0.0/24`";
                     let network: IpNet =
-                        network.trim().parse().map_err(|_| wrong(item, problem))?;
+                        network.trim().parse().map_err(|_| invalid(item, problem))?;
                     (name.trim(), Some(network.trunc()))
                 }
                 None => (item, None),
@@ -93,8 +93,10 @@ pub(super) fn sites(
                 None => {
                     let node = nodes.iter().find(|(node, _)| *node == name);
                     let site = match (network, node) {
-                        (None, Some((_, addresses))) => Ok(Site::of_node(name, *addresses)),
-                        (Some(_), None) if may_be_host(name) => Ok(Site::new(name, sites.len())),
+                        (None, Some((_, addresses))) => Ok(Site::for_node(name, *addresses)),
+                        (Some(_), None) if is_valid_host_name(name) => {
+                            Ok(Site::new(name, sites.len()))
+                        }
                         (Some(_), Some(_)) => Err("names a node, which has a network already"),
                         (Some(_), None) => Err(
                             "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
@@ -103,35 +105,36 @@ pub(super) fn sites(
                             "is not a node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
                         ),
                     };
-                    sites.push(site.map_err(|problem| wrong(item, problem))?);
+                    sites.push(site.map_err(|problem| invalid(item, problem))?);
                     sites.len() - 1
                 }
             };
             let site = &mut sites[index];
             if let Some(network) = network {
                 site.set_network(network)
-                    .map_err(|problem| wrong(item, problem))?;
+                    .map_err(|problem| invalid(item, problem))?;
             }
-            if site.gateways.iter().all(|it| it.member != front.member) {
+            if site.gateways.iter().all(|it| it.member != spec.member) {
                 site.gateways.push(Gateway {
-                    member: front.member.to_owned(),
-                    outer: front.addresses,
+                    member: spec.member.to_owned(),
+                    outer: spec.addresses,
                     inner: (Ipv4Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED),
                 });
             }
         }
     }
-    sites.iter_mut().for_each(Site::number);
-    check(&sites, nodes)?;
+    sites.iter_mut().for_each(Site::assign_addresses);
+    validate_sites(&sites, nodes)?;
     Ok(sites)
 }
 
-fn may_be_host(name: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=LONGEST_NAME).contains(&name.len())
-        && name.bytes().all(plain)
+fn is_valid_host_name(name: &str) -> bool {
+    let is_valid_char =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=MAX_NAME_LEN).contains(&name.len())
+        && name.bytes().all(is_valid_char)
         && name.starts_with(|first: char| first.is_ascii_lowercase())
-        && !TAKEN.contains(&name)
+        && !RESERVED_NAMES.contains(&name)
 }
 
 impl Site {
@@ -149,19 +152,19 @@ impl Site {
                 ipv6,
                 gateway_ipv6: ipv6,
             },
-            networks: (Ipv4Net::default(), network_v6(ipv6, NODE_PREFIXES.1)),
+            networks: (Ipv4Net::default(), network_v6(ipv6, NODE_PREFIX_LENS.1)),
             gateways: Vec::new(),
         }
     }
 
-    fn of_node(name: &str, addresses: NodeAddresses) -> Self {
+    fn for_node(name: &str, addresses: NodeAddresses) -> Self {
         Self {
             name: name.to_owned(),
             has_host: false,
             addresses,
             networks: (
-                network_v4(addresses.ipv4, NODE_PREFIXES.0),
-                network_v6(addresses.ipv6, NODE_PREFIXES.1),
+                network_v4(addresses.ipv4, NODE_PREFIX_LENS.0),
+                network_v6(addresses.ipv6, NODE_PREFIX_LENS.1),
             ),
             gateways: Vec::new(),
         }
@@ -171,14 +174,14 @@ impl Site {
         const TOO_SMALL: &str =
             "is too small: the prefix length must be at most 27 for IPv4 and 120 for IPv6";
         match network {
-            IpNet::V4(network) if (1..=LONGEST_PREFIXES.0).contains(&network.prefix_len()) => {
+            IpNet::V4(network) if (1..=MAX_PREFIX_LENS.0).contains(&network.prefix_len()) => {
                 let known = self.networks.0;
                 if known.prefix_len() != 0 && known != network {
                     return Err("conflicts with another IPv4 network for the same site");
                 }
                 self.networks.0 = network;
             }
-            IpNet::V6(network) if (1..=LONGEST_PREFIXES.1).contains(&network.prefix_len()) => {
+            IpNet::V6(network) if (1..=MAX_PREFIX_LENS.1).contains(&network.prefix_len()) => {
                 self.networks.1 = network;
             }
             _ => return Err(TOO_SMALL),
@@ -188,20 +191,20 @@ impl Site {
 
     /// Assigns addresses to the host and the gateways. Gateways get `.1`, `.2` and so on, skipping
     /// the host's address.
-    fn number(&mut self) {
-        let first = (
+    fn assign_addresses(&mut self) {
+        let base = (
             u32::from(self.networks.0.network()),
             u128::from(self.networks.1.network()),
         );
-        let ipv4 = |place: u32| Ipv4Addr::from(first.0.wrapping_add(place));
-        let ipv6 = |place: u128| Ipv6Addr::from(first.1.wrapping_add(place));
+        let ipv4 = |offset: u32| Ipv4Addr::from(base.0.wrapping_add(offset));
+        let ipv6 = |offset: u128| Ipv6Addr::from(base.1.wrapping_add(offset));
         if self.has_host {
-            self.addresses.ipv4 = ipv4(HOST_IPV4);
-            self.addresses.ipv6 = ipv6(HOST_IPV6);
+            self.addresses.ipv4 = ipv4(HOST_OFFSET_IPV4);
+            self.addresses.ipv6 = ipv6(HOST_OFFSET_IPV6);
         }
         let own = self.addresses;
         let free = (1..)
-            .map(|place: u32| (ipv4(place), ipv6(u128::from(place))))
+            .map(|offset: u32| (ipv4(offset), ipv6(u128::from(offset))))
             .filter(|(ipv4, ipv6)| *ipv4 != own.ipv4 && *ipv6 != own.ipv6);
         for (gateway, inner) in self.gateways.iter_mut().zip(free) {
             gateway.inner = inner;
@@ -225,7 +228,7 @@ fn network_v6(address: Ipv6Addr, length: u8) -> Ipv6Net {
 }
 
 /// Rejects overlapping networks, sites without an IPv4 network, and gateway cycles.
-fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError> {
+fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError> {
     let usage = |text: String| {
         Err(LabError::Usage(format!(
             "annotation {BEHIND_ANNOTATION}: {text}"
@@ -234,12 +237,12 @@ fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError
     let mut taken: Vec<(&str, Ipv4Net, Ipv6Net)> = nodes
         .iter()
         .map(|(node, addresses)| {
-            let own = Site::of_node(node, *addresses).networks;
+            let own = Site::for_node(node, *addresses).networks;
             (*node, own.0, own.1)
         })
         .collect();
     for site in sites {
-        if behind(sites, &site.name).contains(site.name.as_str()) {
+        if transitive_gateways(sites, &site.name).contains(site.name.as_str()) {
             return usage(format!(
                 "`{}` is behind itself; its gateways form a cycle",
                 site.name
@@ -252,13 +255,13 @@ fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError
         if ipv4.prefix_len() == 0 {
             return usage(format!("`{}` needs an IPv4 network as well", site.name));
         }
-        let meets = |(_, other4, other6): &&(&str, Ipv4Net, Ipv6Net)| {
+        let overlaps = |(_, other4, other6): &&(&str, Ipv4Net, Ipv6Net)| {
             other4.contains(&ipv4)
                 || ipv4.contains(other4)
                 || other6.contains(&ipv6)
                 || ipv6.contains(other6)
         };
-        if let Some((other, ..)) = taken.iter().find(meets) {
+        if let Some((other, ..)) = taken.iter().find(overlaps) {
             return usage(format!(
                 "the networks of `{}` and `{other}` overlap; members have 10.1.0.0/16 and fd00:1::/32, key servers 172.20.0.0/16 and fd00:20::/32",
                 site.name
@@ -270,7 +273,7 @@ fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError
 }
 
 /// Returns all direct and indirect gateway members through which a host or node is reached.
-pub fn behind<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
+pub fn transitive_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut next = vec![name];
     while let Some(name) = next.pop() {
@@ -289,45 +292,50 @@ pub fn behind<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
 
 /// A static route to a site, installed on an upstream member or on the core router.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Way<'a> {
+pub struct SiteRoute<'a> {
     /// The member on which the route is installed; `None` for the core router.
-    pub at: Option<&'a str>,
+    pub router: Option<&'a str>,
     pub site: &'a Site,
     /// Addresses of the next-hop gateway.
-    pub by: NodeAddresses,
+    pub next_hop: NodeAddresses,
 }
 
 /// Returns the routes to all sites, with each site's preferred routes first.
-pub fn ways(sites: &[Site]) -> Vec<Way<'_>> {
+pub fn routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     let mut found = Vec::new();
     for site in sites {
         for gateway in &site.gateways {
-            climb(sites, site, gateway, &mut found);
+            add_upstream_routes(sites, site, gateway, &mut found);
         }
     }
     found
 }
 
 /// Adds a route to `site` on each router upstream of `gateway`, recursively up to the core router.
-fn climb<'a>(sites: &'a [Site], site: &'a Site, gateway: &Gateway, found: &mut Vec<Way<'a>>) {
-    let mut add = |at| {
-        let way = Way {
-            at,
+fn add_upstream_routes<'a>(
+    sites: &'a [Site],
+    site: &'a Site,
+    gateway: &Gateway,
+    found: &mut Vec<SiteRoute<'a>>,
+) {
+    let mut add = |router| {
+        let route = SiteRoute {
+            router,
             site,
-            by: gateway.outer,
+            next_hop: gateway.outer,
         };
-        if !found.contains(&way) {
-            found.push(way);
+        if !found.contains(&route) {
+            found.push(route);
         }
     };
-    match sites.iter().find(|above| above.name == gateway.member) {
+    match sites.iter().find(|parent| parent.name == gateway.member) {
         None => add(None),
-        Some(above) => {
-            for next in &above.gateways {
+        Some(parent) => {
+            for next in &parent.gateways {
                 add(Some(next.member.as_str()));
             }
-            for next in &above.gateways {
-                climb(sites, site, next, found);
+            for next in &parent.gateways {
+                add_upstream_routes(sites, site, next, found);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use processes::{find, run};
+use processes::{find_executable, run};
 
 /// A CPU architecture, named as in OCI images and Debian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -17,7 +17,7 @@ pub(crate) enum Architecture {
 
 impl Architecture {
     /// Returns the host's architecture.
-    pub(crate) fn own() -> Result<Self> {
+    pub(crate) fn host() -> Result<Self> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Self::Amd64),
             "aarch64" => Ok(Self::Arm64),
@@ -49,19 +49,19 @@ impl Architecture {
     }
 
     /// Returns the name of the C cross-compiler and linker for this architecture.
-    pub(crate) fn compiler(self) -> String {
+    pub(crate) fn cross_compiler(self) -> String {
         format!("{}-gcc", self.triplet())
     }
 
     /// Lists the tools that the host lacks to build for this architecture, each with its install
     /// command.
-    pub(crate) fn missing(self) -> Result<Vec<String>> {
+    pub(crate) fn missing_tools(self) -> Result<Vec<String>> {
         let mut missing = Vec::new();
-        if self == Self::own()? {
+        if self == Self::host()? {
             return Ok(missing);
         }
-        missing.extend(lacks_library(self.target())?);
-        if find(&self.compiler()).is_none() {
+        missing.extend(missing_std_hint(self.target())?);
+        if find_executable(&self.cross_compiler()).is_none() {
             missing.push(format!(
                 "a C compiler: `apt-get install gcc-{} libc6-dev-{}-cross`",
                 self.triplet().replace('_', "-"),
@@ -73,11 +73,11 @@ impl Architecture {
 }
 
 /// Returns an installation hint if the Rust standard library for `target` is missing.
-pub(crate) fn lacks_library(target: &str) -> Result<Option<String>> {
+pub(crate) fn missing_std_hint(target: &str) -> Result<Option<String>> {
     let mut rustc = Command::new("rustc");
     rustc.args(["--print", "target-libdir", "--target", target]);
     let libraries = run(rustc.current_dir(crate::root()))
         .context("cannot get the target library directory from rustc")?;
-    let is_there = PathBuf::from(libraries.trim()).is_dir();
-    Ok((!is_there).then(|| format!("Rust's standard library: `rustup target add {target}`")))
+    let is_installed = PathBuf::from(libraries.trim()).is_dir();
+    Ok((!is_installed).then(|| format!("Rust's standard library: `rustup target add {target}`")))
 }

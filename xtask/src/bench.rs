@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
 }
 
 /// Third-party tools that the benchmark runs.
-const PROGRAMS: &[&str] = &["ip", "nft", "ping", "iperf3", "openssl", "curl"];
+const REQUIRED_TOOLS: &[&str] = &["ip", "nft", "ping", "iperf3", "openssl", "curl"];
 
 /// Builds the release binaries and execs `getvpn-bench`, so that it receives Ctrl-C directly and
 /// can clean up.
@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if !programs::is_root() {
         bail!("the benchmark creates network namespaces: run it as root");
     }
-    programs::require(PROGRAMS, "xtask/setup --tests")?;
+    programs::require(REQUIRED_TOOLS, "xtask/setup --tests")?;
     let directory = workspace::build_for_use("release")?;
     // A quick run must not overwrite the published results.
     let output = if arguments.quick {

@@ -13,53 +13,54 @@ use crate::debian;
 use crate::root;
 
 /// Binaries included in a release.
-pub(crate) const PROGRAMS: [&str; 4] = ["gm-sidecar", "kubectl-getvpn", "keyserver", "operator"];
+pub(crate) const SHIPPED_BINARIES: [&str; 4] =
+    ["gm-sidecar", "kubectl-getvpn", "keyserver", "operator"];
 
 /// A set of crates with the direct dependencies of each.
-pub(crate) struct Crates(BTreeMap<PackageId, (Package, BTreeSet<PackageId>)>);
+pub(crate) struct CrateGraph(BTreeMap<PackageId, (Package, BTreeSet<PackageId>)>);
 
-impl Crates {
+impl CrateGraph {
     /// Collects the crates linked into the shipped binaries on `architectures`, excluding build and
     /// dev dependencies.
-    pub(crate) fn of_programs(architectures: &[Architecture]) -> Result<Self> {
+    pub(crate) fn for_shipped_binaries(architectures: &[Architecture]) -> Result<Self> {
         let mut crates = Self(BTreeMap::new());
         for architecture in architectures {
-            crates.add(architecture.target(), &PROGRAMS)?;
+            crates.add_target(architecture.target(), &SHIPPED_BINARIES)?;
         }
         Ok(crates)
     }
 
     /// Adds the crates linked into `binaries` on `target`.
-    pub(crate) fn add(&mut self, target: &str, programs: &[&str]) -> Result<()> {
+    pub(crate) fn add_target(&mut self, target: &str, binaries: &[&str]) -> Result<()> {
         let metadata = MetadataCommand::new()
             .current_dir(root())
             .other_options(["--locked".to_owned(), format!("--filter-platform={target}")])
             .exec()
             .context("cargo metadata")?;
-        self.follow(&metadata, programs)
+        self.add_transitive(&metadata, binaries)
     }
 
     /// Adds `binaries` and their transitive dependencies.
-    fn follow(&mut self, metadata: &Metadata, programs: &[&str]) -> Result<()> {
+    fn add_transitive(&mut self, metadata: &Metadata, binaries: &[&str]) -> Result<()> {
         let graph = metadata
             .resolve
             .as_ref()
             .context("cargo metadata returned no dependency graph")?;
-        let ours = metadata.workspace_packages().into_iter();
-        let mut next: Vec<&PackageId> = ours
-            .filter(|package| programs.contains(&package.name.as_str()))
+        let workspace_packages = metadata.workspace_packages().into_iter();
+        let mut pending: Vec<&PackageId> = workspace_packages
+            .filter(|package| binaries.contains(&package.name.as_str()))
             .map(|package| &package.id)
             .collect();
         let mut seen = BTreeSet::new();
-        while let Some(id) = next.pop() {
+        while let Some(id) = pending.pop() {
             if !seen.insert(id) {
                 continue;
             }
-            let needed: Vec<&PackageId> = built_in(&graph[id]).collect();
+            let deps: Vec<&PackageId> = normal_dependencies(&graph[id]).collect();
             let entry = self.0.entry(id.clone());
             let (_, all) = entry.or_insert_with(|| (metadata[id].clone(), BTreeSet::new()));
-            all.extend(needed.iter().map(|id| (*id).clone()));
-            next.extend(needed);
+            all.extend(deps.iter().map(|id| (*id).clone()));
+            pending.extend(deps);
         }
         Ok(())
     }
@@ -71,7 +72,7 @@ impl Crates {
         sorted.into_iter()
     }
 
-    fn foreign(&self) -> impl Iterator<Item = &Package> {
+    fn third_party(&self) -> impl Iterator<Item = &Package> {
         self.iter().filter(|package| package.source.is_some())
     }
 
@@ -80,33 +81,33 @@ impl Crates {
     pub(crate) fn notices(&self) -> Result<String> {
         let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut list = String::new();
-        for package in self.foreign() {
+        for package in self.third_party() {
             let name = format!("{} {}", package.name, package.version);
             let found = licence_files(package)?;
-            let without = if found.is_empty() {
+            let no_text_note = if found.is_empty() {
                 let authors = package.authors.join(", ");
                 format!("; by {authors}; the crate includes no licence text")
             } else {
                 String::new()
             };
-            list.push_str(&format!("  {name}: {}{without}\n", licence(package)?));
+            list.push_str(&format!("  {name}: {}{no_text_note}\n", licence(package)?));
             for text in found {
                 texts.entry(text).or_default().insert(name.clone());
             }
         }
-        let mut whole = format!(
+        let mut notices = format!(
             "getvpn is under the licence in the file LICENSE. Its binaries include the following third-party software:\n\n{list}"
         );
         for (text, names) in texts {
             let names = Vec::from_iter(names).join(", ");
             let (rule, text) = ("=".repeat(80), text.trim());
-            whole.push_str(&format!("\n{rule}\n{names}\n\n{text}\n"));
+            notices.push_str(&format!("\n{rule}\n{names}\n\n{text}\n"));
         }
-        Ok(whole)
+        Ok(notices)
     }
 
     /// Returns a reproducible SBOM in CycloneDX 1.5 format.
-    pub(crate) fn bill(
+    pub(crate) fn to_sbom(
         &self,
         packages: &[(Architecture, BTreeSet<debian::Package>)],
     ) -> Result<Value> {
@@ -115,23 +116,23 @@ impl Crates {
             "ref": "getvpn",
             "dependsOn": self
                 .iter()
-                .filter(|package| PROGRAMS.contains(&package.name.as_str()))
-                .map(reference)
+                .filter(|package| SHIPPED_BINARIES.contains(&package.name.as_str()))
+                .map(package_url)
                 .collect::<Vec<_>>(),
         })];
-        for (package, needed) in self.0.values() {
+        for (package, deps) in self.0.values() {
             components.push(json!({
                 "type": "library",
-                "bom-ref": reference(package),
+                "bom-ref": package_url(package),
                 "name": package.name.as_str(),
                 "version": package.version.to_string(),
                 "licenses": [{ "expression": licence(package)? }],
-                "purl": reference(package),
+                "purl": package_url(package),
             }));
-            let needed = needed.iter().filter_map(|id| self.0.get(id));
+            let deps = deps.iter().filter_map(|id| self.0.get(id));
             dependencies.push(json!({
-                "ref": reference(package),
-                "dependsOn": needed.map(|(package, _)| reference(package)).collect::<BTreeSet<_>>(),
+                "ref": package_url(package),
+                "dependsOn": deps.map(|(package, _)| package_url(package)).collect::<BTreeSet<_>>(),
             }));
         }
         for (architecture, packages) in packages {
@@ -170,7 +171,7 @@ impl Crates {
 }
 
 /// Returns a crate's normal dependencies, excluding build and dev dependencies.
-pub(crate) fn built_in(node: &Node) -> impl Iterator<Item = &PackageId> {
+pub(crate) fn normal_dependencies(node: &Node) -> impl Iterator<Item = &PackageId> {
     let normal = node.deps.iter().filter(|dependency| {
         let mut kinds = dependency.dep_kinds.iter();
         kinds.any(|kind| kind.kind == DependencyKind::Normal)
@@ -178,7 +179,7 @@ pub(crate) fn built_in(node: &Node) -> impl Iterator<Item = &PackageId> {
     normal.map(|dependency| &dependency.pkg)
 }
 
-fn reference(package: &Package) -> String {
+fn package_url(package: &Package) -> String {
     // Percent-encode the `+` that precedes SemVer build metadata.
     let version = package.version.to_string().replace('+', "%2B");
     format!("pkg:cargo/{}@{version}", package.name)
@@ -204,7 +205,7 @@ fn licence_files(package: &Package) -> Result<Vec<String>> {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         let name = name.to_string_lossy().to_uppercase();
-        let begins = [
+        let prefixes = [
             "LICENSE",
             "LICENCE",
             "COPYING",
@@ -212,17 +213,20 @@ fn licence_files(package: &Package) -> Result<Vec<String>> {
             "NOTICE",
             "UNLICENSE",
         ];
-        if path.is_file() && begins.iter().any(|begin| name.starts_with(begin)) {
+        if path.is_file() && prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             files.push(path);
         }
     }
     files.sort_unstable();
-    files.iter().map(|file| text(file)).collect()
+    files
+        .iter()
+        .map(|file| read_normalized_text(file))
+        .collect()
 }
 
-fn text(file: &Path) -> Result<String> {
-    let octets = std::fs::read(file).with_context(|| file.display().to_string())?;
-    Ok(String::from_utf8_lossy(&octets).replace("\r\n", "\n"))
+fn read_normalized_text(file: &Path) -> Result<String> {
+    let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
+    Ok(String::from_utf8_lossy(&bytes).replace("\r\n", "\n"))
 }
 
 #[cfg(test)]
@@ -230,17 +234,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bill_lists_every_crate_that_cargo_links_into_the_programs() {
-        let own = Architecture::own().expect("known");
-        let crates = Crates::of_programs(&[own]).expect("metadata");
-        let bill = crates.bill(&[]).expect("a bill").to_string();
+    fn sbom_lists_every_linked_crate() {
+        let host = Architecture::host().expect("known");
+        let crates = CrateGraph::for_shipped_binaries(&[host]).expect("metadata");
+        let bill = crates.to_sbom(&[]).expect("a bill").to_string();
         let mut tree = crate::workspace::cargo();
         tree.args(["tree", "--locked", "--edges=normal", "--prefix=none"]);
-        tree.args(["--format={p}", "--target", own.target()]);
-        tree.args(PROGRAMS.map(|program| format!("--package={program}")));
-        let said = processes::run(&mut tree).expect("cargo tree");
+        tree.args(["--format={p}", "--target", host.target()]);
+        tree.args(SHIPPED_BINARIES.map(|program| format!("--package={program}")));
+        let output = processes::run(&mut tree).expect("cargo tree");
         let mut count = 0;
-        for line in said.lines() {
+        for line in output.lines() {
             let Some((name, version)) = line.split_once(" v") else {
                 continue;
             };
@@ -249,7 +253,7 @@ mod tests {
             assert!(bill.contains(&listed), "{listed} is missing");
             count += 1;
         }
-        assert!(count > 200, "{said}");
+        assert!(count > 200, "{output}");
         assert!(
             !bill.contains("pkg:cargo/proptest@"),
             "dev dependencies must not be in the SBOM"
@@ -257,11 +261,11 @@ mod tests {
     }
 
     #[test]
-    fn notices_name_every_crate_of_others_and_have_its_licence() {
-        let own = Architecture::own().expect("known");
-        let crates = Crates::of_programs(&[own]).expect("metadata");
+    fn notices_cover_every_third_party_crate() {
+        let host = Architecture::host().expect("known");
+        let crates = CrateGraph::for_shipped_binaries(&[host]).expect("metadata");
         let notices = crates.notices().expect("notices");
-        for package in crates.foreign() {
+        for package in crates.third_party() {
             let line = format!("\n  {} {}: ", package.name, package.version);
             assert!(notices.contains(&line), "{line}");
         }

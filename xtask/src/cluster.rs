@@ -7,11 +7,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::binaries::Versions;
-use e2e_cluster::flavor::Like;
+use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::machine::Machine;
 use e2e_cluster::network::PodNetwork;
-use e2e_cluster::paths::Place;
-use e2e_cluster::record::Records;
+use e2e_cluster::paths::ClusterPaths;
+use e2e_cluster::record::ProcessTable;
 use e2e_cluster::up::UpOptions;
 use e2e_cluster::{down, forward, host, kubectl, load, status, up, volumes};
 
@@ -24,22 +24,22 @@ const NODES: u8 = 2;
 
 /// Whether a cluster can run on this machine: asked before anything long is done for it.
 pub(crate) fn check() -> Result<()> {
-    host::check(&Place::from_environment()?)
+    host::check_prerequisites(&ClusterPaths::from_environment()?)
 }
 
 /// A cluster for tests, beside one that the user may have running.
-pub(crate) struct Own(Place);
+pub(crate) struct Own(ClusterPaths);
 
 impl Own {
     /// Describes a cluster whose state is in `target/NAME`. Nothing is started.
     pub(crate) fn new(name: &str) -> Result<Self> {
-        Ok(Self(Place {
+        Ok(Self(ClusterPaths {
             state: std::path::absolute(crate::target_directory().join(name))?,
-            ..Place::from_environment()?
+            ..ClusterPaths::from_environment()?
         }))
     }
 
-    pub(crate) fn place(&self) -> &Place {
+    pub(crate) fn place(&self) -> &ClusterPaths {
         &self.0
     }
 
@@ -76,7 +76,7 @@ pub(crate) struct Kind {
     /// `hardened` (the same with Pod Security `restricted` and quotas); `plain` unless another one
     /// runs
     #[arg(long, value_name = "KIND")]
-    like: Option<Like>,
+    like: Option<ClusterFlavor>,
     /// Addresses of pods, 16 bits of network; 10.244.0.0/16 unless a cluster with others runs
     #[arg(long)]
     pod_network: Option<PodNetwork>,
@@ -161,7 +161,7 @@ pub(crate) enum Action {
 }
 
 pub(crate) fn run(action: &Action) -> Result<()> {
-    let place = Place::from_environment()?;
+    let place = ClusterPaths::from_environment()?;
     match action {
         Action::Up { nodes, kind } => bring_up(&place, *nodes, kind),
         Action::Down => {
@@ -198,20 +198,20 @@ pub(crate) fn run(action: &Action) -> Result<()> {
     }
 }
 
-fn bring_up(place: &Place, nodes: u8, kind: &Kind) -> Result<()> {
+fn bring_up(place: &ClusterPaths, nodes: u8, kind: &Kind) -> Result<()> {
     // A build may have replaced the file of the running program.
     let this = std::env::current_exe().ok().filter(|file| file.is_file());
     let this = this.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
     let options = UpOptions {
         nodes,
         pods: kind.network(),
-        like: kind.like,
+        flavor: kind.like,
         versions: if kind.oldest {
             Versions::Oldest
         } else {
             Versions::Current
         },
-        helper: vec![this, "cluster".into()],
+        helper_command: vec![this, "cluster".into()],
     };
     up::up(place, &options)?;
     println!(
@@ -220,7 +220,7 @@ fn bring_up(place: &Place, nodes: u8, kind: &Kind) -> Result<()> {
     Ok(())
 }
 
-fn show(place: &Place) -> Result<()> {
+fn show(place: &ClusterPaths) -> Result<()> {
     let Some((page, whole)) = status::status(place)? else {
         bail!("no cluster runs: `cargo xtask cluster up`");
     };
@@ -231,7 +231,7 @@ fn show(place: &Place) -> Result<()> {
     Ok(())
 }
 
-fn load_all(place: &Place, archives: &[PathBuf]) -> Result<()> {
+fn load_all(place: &ClusterPaths, archives: &[PathBuf]) -> Result<()> {
     for archive in archives {
         load::load(place, archive)?;
         println!("loaded {}", archive.display());
@@ -239,8 +239,8 @@ fn load_all(place: &Place, archives: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn exec(place: &Place, machine: &str, command: &[String]) -> Result<()> {
-    let records = Records::read(&place.state)?;
+fn exec(place: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
+    let records = ProcessTable::read(&place.state)?;
     let machine =
         Machine::find(&records, machine).with_context(|| format!("no machine `{machine}` runs"))?;
     let status = machine
@@ -251,14 +251,14 @@ fn exec(place: &Place, machine: &str, command: &[String]) -> Result<()> {
     std::process::exit(status.code().unwrap_or(1));
 }
 
-fn print_environment(place: &Place) -> Result<()> {
+fn print_environment(place: &ClusterPaths) -> Result<()> {
     let plugin = std::path::absolute(crate::workspace::program_directory().join("kubectl-getvpn"))?;
     let development =
         std::path::absolute(crate::workspace::development_directory().join("kubectl-getvpn"))?;
     let built = |file: &PathBuf| std::fs::metadata(file).and_then(|it| it.modified()).ok();
     let plugin = std::cmp::max_by_key(plugin, development, built);
     // Helm is beside kubectl.
-    let programs = [kubectl::program(place)?, plugin];
+    let programs = [kubectl::kubectl_path(place)?, plugin];
     let directories: Vec<String> = programs
         .iter()
         .filter_map(|program| program.parent())

@@ -11,7 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use e2e_cluster::files::read;
 use e2e_cluster::tar::{Entry, Tree};
-use processes::{find, run};
+use processes::{find_executable, run};
 
 use crate::architecture::Architecture;
 use crate::target_directory;
@@ -38,7 +38,7 @@ pub(crate) struct Package {
 impl System {
     /// The files for `architecture`: those of this machine, or downloaded ones.
     pub(crate) fn of(architecture: Architecture) -> Result<Self> {
-        let root = if architecture == Architecture::own()? {
+        let root = if architecture == Architecture::host()? {
             PathBuf::from("/")
         } else {
             download(architecture)
@@ -55,7 +55,7 @@ impl System {
     /// The program in `/usr/bin`, and its libraries and loader where it looks for them.
     pub(crate) fn program_with_libraries(&self, name: &str) -> Result<Tree> {
         let program = if self.root == Path::new("/") {
-            find(name)
+            find_executable(name)
         } else {
             let places = ["usr/sbin", "usr/bin", "sbin", "bin"];
             let files = places.map(|place| self.root.join(place).join(name));
@@ -191,7 +191,7 @@ const SHIPPED: &str = "/usr/share/ca-certificates/mozilla";
 
 /// The package of [`authorities`].
 pub(super) fn package_of_authorities() -> Result<BTreeSet<Package>> {
-    System::of(Architecture::own()?)?.packages([SHIPPED.trim_start_matches('/')])
+    System::of(Architecture::host()?)?.packages([SHIPPED.trim_start_matches('/')])
 }
 
 /// The certificate authorities that Debian ships, in PEM. Those that somebody added on this machine
@@ -331,8 +331,8 @@ mod tests {
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn a_program_comes_with_the_libraries_that_its_loader_opens_and_with_their_packages() {
-        let system = System::of(Architecture::own().expect("known")).expect("this machine");
-        let program = find("sh").expect("a shell");
+        let system = System::of(Architecture::host().expect("known")).expect("this machine");
+        let program = find_executable("sh").expect("a shell");
         let files = system.libraries(&program).expect("libraries");
         let said = run(Command::new("ldd").arg(&program)).expect("ldd");
         let opened = said.lines().filter(|line| line.contains(" => /"));

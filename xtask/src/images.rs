@@ -17,10 +17,10 @@ use anyhow::{Result, bail};
 use e2e_cluster::files;
 use e2e_cluster::image::write_all;
 use e2e_cluster::load::load;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use crate::architecture::Architecture;
-use crate::bill::Crates;
+use crate::bill::CrateGraph;
 use crate::debian::{Package, System};
 use crate::{programs, revision, target_directory, workspace};
 pub(crate) use recipe::Build;
@@ -68,7 +68,7 @@ pub(crate) fn pack_programs(directory: &Path, tag: &str) -> Result<()> {
 }
 
 /// Loads the images that were packed last into the nodes of a cluster.
-pub(crate) fn load_all(place: &Place) -> Result<()> {
+pub(crate) fn load_all(place: &ClusterPaths) -> Result<()> {
     RECIPES
         .iter()
         .try_for_each(|recipe| load(place, &archive(recipe.name)))
@@ -103,7 +103,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         arguments.tag.as_deref().unwrap_or(revision::version()),
     )?;
     for recipe in wanted.iter().filter(|_| arguments.load) {
-        load(&Place::from_environment()?, &archive(recipe.name))?;
+        load(&ClusterPaths::from_environment()?, &archive(recipe.name))?;
     }
     Ok(())
 }
@@ -119,11 +119,11 @@ fn build(recipes: &[&Recipe], profile: &str) -> Result<PathBuf> {
 }
 
 fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
-    let architecture = Architecture::own()?;
+    let architecture = Architecture::host()?;
     let build = Build {
         programs: directory,
         system: &System::of(architecture)?,
-        notices: &Crates::of_programs(&[architecture])?.notices()?,
+        notices: &CrateGraph::for_shipped_binaries(&[architecture])?.notices()?,
         tag,
         source: None,
         is_compressed: false,
@@ -165,7 +165,7 @@ fn archive(name: &str) -> PathBuf {
 /// The programs for use, which must need nothing of an image; answers their directory.
 fn static_programs(names: &[&str], profile: &str) -> Result<PathBuf> {
     let directory = workspace::build_for_use(profile)?;
-    must_be_static(&directory, names, &System::of(Architecture::own()?)?)?;
+    must_be_static(&directory, names, &System::of(Architecture::host()?)?)?;
     Ok(directory)
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn development_programs(names: &[&str], build: &mut Command) -> Resul
 
 /// Copies programs without their symbols, which would make them several times as large.
 pub(crate) fn strip(names: &[&str], from: &Path, to: &Path) -> Result<()> {
-    files::make_directory(to)?;
+    files::create_dir_all(to)?;
     for name in names {
         processes::run(
             Command::new("strip")
@@ -227,7 +227,7 @@ mod tests {
         std::fs::copy("/bin/true", programs.path().join("gm-sidecar")).expect("a program");
         let build = Build {
             programs: programs.path(),
-            system: &System::of(Architecture::own().expect("known")).expect("this machine"),
+            system: &System::of(Architecture::host().expect("known")).expect("this machine"),
             notices: "notices",
             tag: "1",
             source: Some("https://example.com/getvpn"),

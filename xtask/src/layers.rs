@@ -11,7 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{Metadata, MetadataCommand};
 
-use crate::bill::built_in;
+use crate::bill::normal_dependencies;
 use crate::root;
 
 /// Which workspace crates each crate may depend on. A crate that is not named here fails.
@@ -155,7 +155,7 @@ fn faults(metadata: &Metadata) -> Result<Vec<String>> {
             ));
             continue;
         };
-        for needed in built_in(&resolve[id]) {
+        for needed in normal_dependencies(&resolve[id]) {
             let to = metadata[needed].name.as_str();
             if metadata.workspace_members.contains(needed) && !allowed.contains(&to) {
                 faults.push(format!("{from} may not depend on {to}"));

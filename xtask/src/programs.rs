@@ -3,14 +3,14 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use processes::find;
+use processes::find_executable;
 
 /// Fails with one line that names every missing program and the remedy.
 pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
     let missing: Vec<&str> = programs
         .iter()
         .copied()
-        .filter(|program| find(program).is_none())
+        .filter(|program| find_executable(program).is_none())
         .collect();
     if missing.is_empty() {
         return Ok(());

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::files::{self, read};
-use e2e_cluster::tar::{Entry, Tree, compressed, pack};
-use processes::find;
+use e2e_cluster::tar::{Entry, Tree, compress, pack};
+use processes::find_executable;
 
 use crate::architecture::Architecture;
-use crate::bill::{Crates, PROGRAMS};
+use crate::bill::{CrateGraph, SHIPPED_BINARIES};
 use crate::debian::{self, Package};
 use crate::images;
 use crate::revision::version;
@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let architectures = possible(&arguments.architectures)?;
     let helm = manifests::helm()?;
     for program in ["dpkg-deb", "readelf"] {
-        if find(program).is_none() {
+        if find_executable(program).is_none() {
             bail!("{program} is not installed: run this on Debian, after `xtask/setup`");
         }
     }
@@ -59,11 +59,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if directory.exists() {
         std::fs::remove_dir_all(&directory)?;
     }
-    files::make_directory(&directory)?;
+    files::create_dir_all(&directory)?;
 
-    let mut crates = Crates::of_programs(&architectures)?;
+    let mut crates = CrateGraph::for_shipped_binaries(&architectures)?;
     if has_windows {
-        crates.add(windows::TARGET, &[PLUGIN])?;
+        crates.add_target(windows::TARGET, &[PLUGIN])?;
     }
     let notices = crates.notices()?;
     let mut packages = Vec::new();
@@ -92,7 +92,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         systems.push(system);
     }
     manifests::write(&helm, &directory)?;
-    let bill = serde_json::to_vec_pretty(&crates.bill(&packages)?)?;
+    let bill = serde_json::to_vec_pretty(&crates.to_sbom(&packages)?)?;
     files::write(
         &directory.join(format!("getvpn-{}.cdx.json", version())),
         bill,
@@ -115,7 +115,11 @@ fn possible(asked: &[Architecture]) -> Result<Vec<Architecture>> {
     for architecture in all {
         let is_asked = asked.contains(&architecture);
         if (is_asked || asked.is_empty())
-            && is_possible(architecture.name(), &architecture.missing()?, is_asked)?
+            && is_possible(
+                architecture.name(),
+                &architecture.missing_tools()?,
+                is_asked,
+            )?
         {
             possible.push(architecture);
         }
@@ -146,14 +150,14 @@ fn is_possible(what: &str, missing: &[String], must_be: bool) -> Result<bool> {
 /// The programs; answers their directory.
 fn build(profile: &str, system: &debian::System) -> Result<PathBuf> {
     // What tests use already is there.
-    if profile == "dev" && system.architecture == Architecture::own()? {
+    if profile == "dev" && system.architecture == Architecture::host()? {
         return images::development_programs(
-            &PROGRAMS,
+            &SHIPPED_BINARIES,
             workspace::builder().envs(workspace::version_variables()),
         );
     }
-    let programs = workspace::build_for(profile, &PROGRAMS, system)?;
-    images::must_be_static(&programs, &PROGRAMS, system)?;
+    let programs = workspace::build_for(profile, &SHIPPED_BINARIES, system)?;
+    images::must_be_static(&programs, &SHIPPED_BINARIES, system)?;
     Ok(programs)
 }
 
@@ -161,7 +165,7 @@ fn build(profile: &str, system: &debian::System) -> Result<PathBuf> {
 /// packages in the images.
 fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Package>> {
     let architecture = build.system.architecture.name();
-    for program in PROGRAMS {
+    for program in SHIPPED_BINARIES {
         let content = archive(&build.programs.join(program), build.notices)?;
         let name = archive_name(program, ("linux", architecture));
         files::write(&directory.join(name), content)?;
@@ -184,7 +188,7 @@ fn archive_name(program: &str, (system, architecture): System<'_>) -> String {
 fn archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
     let program = file.file_name().context("a program")?.to_string_lossy();
     let licence = read(&root().join("LICENSE"))?;
-    compressed(&pack(&Tree::from([
+    compress(&pack(&Tree::from([
         (program.into_owned(), Entry::File(0o755, read(file)?)),
         ("LICENSE".to_owned(), Entry::File(0o644, licence)),
         ("NOTICES".to_owned(), Entry::File(0o644, notices.into())),
@@ -213,7 +217,7 @@ fn sums(directory: &Path, names: &[String]) -> Result<String> {
     names
         .iter()
         .map(|name| {
-            let digest = files::digest(&files::read(&directory.join(name))?);
+            let digest = files::sha256_hex(&files::read(&directory.join(name))?);
             Ok(format!("{digest}  {name}\n"))
         })
         .collect()

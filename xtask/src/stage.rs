@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
-use processes::{kill_tree, shown, tail_of};
+use processes::{format_command, kill_tree, tail_file};
 
 use crate::conformance::{Outcome, Results};
 use crate::{interrupt, target_directory};
@@ -48,7 +48,7 @@ impl Run {
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
-        files::make_directory(&directory)?;
+        files::create_dir_all(&directory)?;
         println!("logs are in {}", directory.display());
         Ok(Self::in_directory(directory))
     }
@@ -92,7 +92,7 @@ impl Run {
         interrupt::check()?;
         self.print(&format!("start   {stage}"));
         let log = self.file(stage, "log");
-        files::write(&log, format!("$ {}\n", shown(command)))?;
+        files::write(&log, format!("$ {}\n", format_command(command)))?;
         let append = |extension| {
             File::options()
                 .create(true)
@@ -105,7 +105,7 @@ impl Run {
             .stdout(append(output)?)
             .stderr(append("log")?)
             .spawn()
-            .with_context(|| format!("cannot start {}", shown(command)))?;
+            .with_context(|| format!("cannot start {}", format_command(command)))?;
         let mut progress = PROGRESS_INTERVAL;
         let status = loop {
             if let Some(status) = child.try_wait()? {
@@ -120,7 +120,7 @@ impl Run {
             }
             if start.elapsed() > progress {
                 progress += PROGRESS_INTERVAL;
-                let line: String = tail_of(&log, 1).trim().chars().take(100).collect();
+                let line: String = tail_file(&log, 1).trim().chars().take(100).collect();
                 self.print(&format!("...     {stage}: {line}"));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -178,7 +178,11 @@ impl Run {
         let counts = self.counts();
         for (stage, ..) in counts.stages.iter().filter(|(.., ok)| !ok) {
             let log = self.file(stage, "log");
-            println!("\n== {stage}: {}\n{}", log.display(), tail_of(&log, LINES));
+            println!(
+                "\n== {stage}: {}\n{}",
+                log.display(),
+                tail_file(&log, LINES)
+            );
         }
         println!("\n== summary");
         for (stage, time, ok) in &counts.stages {

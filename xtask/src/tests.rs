@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use e2e_cluster::binaries::Versions;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use crate::cluster::Own;
 use crate::nextest::{Nextest, Stage};
@@ -124,7 +124,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 }
 
 fn install_kubernetes() -> Result<()> {
-    let place = Place::from_environment()?;
+    let place = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&place, Versions::Current)?;
     if has_micromamba() && programs::is_root() {
         Versions::Oldest.install(&place)?;
@@ -133,7 +133,7 @@ fn install_kubernetes() -> Result<()> {
 }
 
 fn has_micromamba() -> bool {
-    processes::find("micromamba").is_some()
+    processes::find_executable("micromamba").is_some()
 }
 
 /// Calls both functions at the same time.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use e2e_cluster::conda::Packages;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use crate::programs::run_shown;
 use crate::workspace::cargo;
@@ -18,7 +18,7 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
 }
 
 fn install(name: &str, version: &str) -> Result<PathBuf> {
-    let place = Place::from_environment()?;
+    let place = ClusterPaths::from_environment()?;
     if let Some(directory) = Packages(&[&format!("{name}=={version}")]).install(&place)? {
         return Ok(directory.join(name));
     }

@@ -7,10 +7,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use crate::architecture::Architecture;
-use crate::bill::PROGRAMS;
+use crate::bill::SHIPPED_BINARIES;
 use crate::cluster::{self, Own};
 use crate::nextest::{Nextest, Stage};
 use crate::stage::Run;
@@ -54,7 +54,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     interrupt::defer()?;
 
     let run = Run::new("upgrade-logs")?;
-    let place = Place::from_environment()?;
+    let place = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&place, Default::default())?;
     let Some(nextest) = Nextest::build(&run)? else {
         return run.finish();
@@ -65,7 +65,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         "--profile",
         "dev",
         "--arch",
-        Architecture::own()?.name(),
+        Architecture::host()?.name(),
     ]);
     if arguments.files.is_none() && !run.check("pack the new version", &pack)? {
         return run.finish();
@@ -107,7 +107,7 @@ impl Release<'_> {
             return Ok(true);
         }
         let (commit, sources) = (self.commit, self.sources());
-        files::make_directory(&sources)?;
+        files::create_dir_all(&sources)?;
         let archive = sources.with_extension("tar");
         processes::run(
             Command::new("git")
@@ -131,12 +131,12 @@ impl Release<'_> {
         build
             .args(["build", "--locked", "--workspace", "--target-dir"])
             .arg(&target);
-        build.args(PROGRAMS.map(|name| format!("--bin={name}")));
+        build.args(SHIPPED_BINARIES.map(|name| format!("--bin={name}")));
         if !run.check(&format!("build {commit}"), &build)? {
             return Ok(false);
         }
         let partial = self.programs().with_extension("part");
-        images::strip(&PROGRAMS, &target.join("debug"), &partial)?;
+        images::strip(&SHIPPED_BINARIES, &target.join("debug"), &partial)?;
         fs::rename(partial, self.programs())?;
         Ok(true)
     }
@@ -177,7 +177,7 @@ impl Release<'_> {
 
     /// Installs the release as its users did: its chart, and its images under the tag that the
     /// chart names.
-    fn install(&self, place: &Place) -> Result<()> {
+    fn install(&self, place: &ClusterPaths) -> Result<()> {
         let chart = self.sources().join("charts/getvpn");
         let description = files::read_text(&chart.join("Chart.yaml"))?;
         let tag = description

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
-use processes::find;
+use processes::find_executable;
 
-use crate::architecture::lacks_library;
+use crate::architecture::missing_std_hint;
 use crate::workspace::{self, cargo};
 
 /// The plugin's program.
@@ -36,8 +36,8 @@ pub(crate) fn check() -> Command {
 
 /// What this machine lacks to build it, with the remedy; nothing when it can.
 pub(crate) fn missing() -> Result<Vec<String>> {
-    let mut missing = Vec::from_iter(lacks_library(TARGET)?);
-    if find(COMPILER).is_none() {
+    let mut missing = Vec::from_iter(missing_std_hint(TARGET)?);
+    if find_executable(COMPILER).is_none() {
         missing.push("a C compiler: `apt-get install gcc-mingw-w64-x86-64-win32`".to_owned());
     }
     Ok(missing)

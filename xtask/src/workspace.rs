@@ -105,7 +105,7 @@ pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Resul
     let target = architecture.target();
     let selected: Vec<String> = names.iter().map(|name| format!("--bin={name}")).collect();
     let selected: Vec<&str> = selected.iter().map(String::as_str).collect();
-    if architecture == Architecture::own()? {
+    if architecture == Architecture::host()? {
         return build_static(profile, target, &selected, &[], &[]);
     }
     // The compiler's own C library for other machines gets no corrections; that of the architecture
@@ -113,7 +113,7 @@ pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Resul
     let libraries = system.library_directory();
     let libraries = libraries.display();
     let flags = [
-        format!("-C linker={}", architecture.compiler()),
+        format!("-C linker={}", architecture.cross_compiler()),
         format!("-C link-arg=-B{libraries}"),
         format!("-L native={libraries}"),
     ];

@@ -29,14 +29,14 @@ use crate::admin::status::{
 use crate::policy::GroupPolicy;
 
 /// Maximum size of a response body.
-const MAXIMUM_ANSWER_OCTETS: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Default timeout for the TCP connect and for the TLS handshake.
 ///
 /// The request has not been sent at that point, so the client can safely try the next address. The
 /// short timeout keeps an unreachable key server from consuming the whole request timeout.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of `NotPrimary` redirects per request.
-const MAXIMUM_REDIRECTS: usize = 4;
+const MAX_REDIRECTS: usize = 4;
 
 /// Admin API client for a key server cluster.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ impl Client {
             tls,
             server_name: None,
             timeout: Duration::from_secs(10),
-            connect_timeout: CONNECT_LIMIT,
+            connect_timeout: DEFAULT_CONNECT_TIMEOUT,
         }
     }
 
@@ -70,9 +70,15 @@ impl Client {
 
     /// Replaces the key server addresses, for example to contact the primary directly.
     #[must_use]
-    pub fn at(mut self, addresses: Vec<String>) -> Self {
+    pub fn with_addresses(mut self, addresses: Vec<String>) -> Self {
         self.addresses = addresses;
         self
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `with_addresses`")]
+    pub fn at(self, addresses: Vec<String>) -> Self {
+        self.with_addresses(addresses)
     }
 
     /// Sets the per-request timeout. The default is 10 s.
@@ -205,9 +211,19 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
-    pub async fn departed(&self, name: &str, request: &DepartedRequest) -> Result<(), ClientError> {
+    pub async fn report_departed(
+        &self,
+        name: &str,
+        request: &DepartedRequest,
+    ) -> Result<(), ClientError> {
         self.request(Method::POST, &path::departed(name), request)
             .await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `report_departed`")]
+    pub async fn departed(&self, name: &str, request: &DepartedRequest) -> Result<(), ClientError> {
+        self.report_departed(name, request).await
     }
 
     /// Exports the signing key, encrypted under a passphrase.
@@ -275,8 +291,8 @@ impl Client {
         path: &str,
         body: &B,
     ) -> Result<A, ClientError> {
-        let reads = method == Method::GET || method == Method::DELETE;
-        let octets = if reads || path == path::STEP_DOWN {
+        let is_bodyless = method == Method::GET || method == Method::DELETE;
+        let bytes = if is_bodyless || path == path::STEP_DOWN {
             Bytes::new()
         } else {
             Bytes::from(
@@ -287,29 +303,32 @@ impl Client {
                 })?,
             )
         };
-        let mut last = ClientError::NoAddress;
+        let mut last_error = ClientError::NoAddress;
         for address in &self.addresses {
-            match self.follow(address, &method, path, octets.clone()).await {
+            match self
+                .send_with_redirects(address, &method, path, bytes.clone())
+                .await
+            {
                 // The request was not sent or had no effect, so it is safe to try the next key
                 // server.
                 Err(
                     error @ (ClientError::Address { .. }
                     | ClientError::Connect { .. }
                     | ClientError::Tls { .. }),
-                ) => last = error,
-                Err(error) if not_done(&error) => last = error,
+                ) => last_error = error,
+                Err(error) if is_retryable(&error) => last_error = error,
                 Err(error @ (ClientError::TimedOut { .. } | ClientError::Http { .. }))
                     if method == Method::GET =>
                 {
-                    last = error;
+                    last_error = error;
                 }
                 other => return other,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    async fn follow<A: DeserializeOwned>(
+    async fn send_with_redirects<A: DeserializeOwned>(
         &self,
         address: &str,
         method: &Method,
@@ -317,8 +336,8 @@ impl Client {
         body: Bytes,
     ) -> Result<A, ClientError> {
         let mut address = address.to_owned();
-        for _ in 0..MAXIMUM_REDIRECTS {
-            let exchange = self.exchange(&address, method.clone(), path, body.clone());
+        for _ in 0..MAX_REDIRECTS {
+            let exchange = self.send_once(&address, method.clone(), path, body.clone());
             let result = tokio::time::timeout(self.timeout, exchange)
                 .await
                 .unwrap_or_else(|_| {
@@ -348,7 +367,7 @@ impl Client {
         })
     }
 
-    async fn exchange<A: DeserializeOwned>(
+    async fn send_once<A: DeserializeOwned>(
         &self,
         address: &str,
         method: Method,
@@ -368,14 +387,14 @@ impl Client {
             address: address.to_owned(),
             source,
         };
-        let tcp = within(self.connect_timeout, TcpStream::connect(address))
+        let tcp = io_timeout(self.connect_timeout, TcpStream::connect(address))
             .await
             .map_err(|source| ClientError::Connect {
                 address: address.to_owned(),
                 source,
             })?;
         let handshake = TlsConnector::from(self.tls.clone()).connect(name, tcp);
-        let tls = within(self.connect_timeout, handshake)
+        let tls = io_timeout(self.connect_timeout, handshake)
             .await
             .map_err(|source| ClientError::Tls {
                 address: address.to_owned(),
@@ -392,13 +411,13 @@ impl Client {
             .header(http::header::CONNECTION, "close")
             .body(Full::new(body))
             .map_err(|error| http(error.into()))?;
-        let answer = async {
+        let round_trip = async {
             let response = sender
                 .send_request(request)
                 .await
                 .map_err(|error| http(error.into()))?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), MAXIMUM_ANSWER_OCTETS)
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
                 .collect()
                 .await
                 .map_err(http)?;
@@ -411,35 +430,35 @@ impl Client {
         };
         let (status, body) = tokio::select! {
             biased;
-            result = answer => result?,
+            result = round_trip => result?,
             () = driver => return Err(http("connection closed before a response was received".into())),
         };
-        read_answer(address, status, &body)
+        parse_response(address, status, &body)
     }
 }
 
 /// Awaits `future`, failing with `TimedOut` after `limit`.
-async fn within<T>(
+async fn io_timeout<T>(
     limit: Duration,
-    work: impl Future<Output = std::io::Result<T>>,
+    future: impl Future<Output = std::io::Result<T>>,
 ) -> std::io::Result<T> {
-    tokio::time::timeout(limit, work)
+    tokio::time::timeout(limit, future)
         .await
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }
 
 /// Returns whether the request was rejected in a way that allows a retry on another key server.
-fn not_done(error: &ClientError) -> bool {
+fn is_retryable(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { status: 409 | 503, body }
         if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))
 }
 
-fn read_answer<A: DeserializeOwned>(
+fn parse_response<A: DeserializeOwned>(
     address: &str,
     status: StatusCode,
     body: &[u8],
 ) -> Result<A, ClientError> {
-    let unreadable = |source| ClientError::Answer {
+    let parse_error = |source| ClientError::Answer {
         address: address.to_owned(),
         status: status.as_u16(),
         source,
@@ -450,9 +469,9 @@ fn read_answer<A: DeserializeOwned>(
         } else {
             body
         };
-        return serde_json::from_slice(body).map_err(unreadable);
+        return serde_json::from_slice(body).map_err(parse_error);
     }
-    let body = serde_json::from_slice(body).map_err(unreadable)?;
+    let body = serde_json::from_slice(body).map_err(parse_error)?;
     Err(ClientError::Refused {
         status: status.as_u16(),
         body,

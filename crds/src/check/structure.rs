@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::{Violation, words};
+use super::{Violation, string_items};
 
 /// Known `metadata` fields, whether set by users or by the API server.
-const METADATA: [&str; 14] = [
+const METADATA_FIELDS: [&str; 14] = [
     "annotations",
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -29,88 +29,100 @@ const METADATA: [&str; 14] = [
 
 /// Returns all structural violations of `schema` in `object`.
 pub(super) fn violations(schema: &Value, object: &Value) -> Vec<Violation> {
-    let mut found = Found(Vec::new());
-    found.node(schema, object, "");
-    found.metadata(object.get("metadata"));
-    found.0
+    let mut validator = StructureValidator(Vec::new());
+    validator.check_value(schema, object, "");
+    validator.check_metadata(object.get("metadata"));
+    validator.0
 }
 
-struct Found(Vec<Violation>);
+struct StructureValidator(Vec<Violation>);
 
-impl Found {
-    fn add(&mut self, field: &str, message: impl Into<String>) {
+impl StructureValidator {
+    fn report(&mut self, field: &str, message: impl Into<String>) {
         self.0.push(Violation {
             field: field.to_owned(),
             message: message.into(),
         });
     }
 
-    fn metadata(&mut self, metadata: Option<&Value>) {
+    fn check_metadata(&mut self, metadata: Option<&Value>) {
         let Some(metadata) = metadata.and_then(Value::as_object) else {
-            self.add("metadata", "is required");
+            self.report("metadata", "is required");
             return;
         };
         match metadata.get("name").and_then(Value::as_str) {
-            Some("") | None => self.add("metadata.name", "is required"),
+            Some("") | None => self.report("metadata.name", "is required"),
             Some(_) => {}
         }
         for (key, value) in metadata {
             let field = format!("metadata.{key}");
-            if !METADATA.contains(&key.as_str()) {
-                self.add(&field, unknown(METADATA.into_iter(), key));
+            if !METADATA_FIELDS.contains(&key.as_str()) {
+                self.report(
+                    &field,
+                    unknown_field_message(METADATA_FIELDS.into_iter(), key),
+                );
             } else if matches!(key.as_str(), "annotations" | "labels") {
-                self.texts(&field, value);
+                self.check_string_map(&field, value);
             } else if matches!(key.as_str(), "name" | "namespace") && !value.is_string() {
-                self.add(&field, format!("must be a string, not {}", type_of(value)));
-            }
-        }
-    }
-
-    fn texts(&mut self, field: &str, value: &Value) {
-        let Some(map) = value.as_object() else {
-            self.add(field, format!("must be an object, not {}", type_of(value)));
-            return;
-        };
-        for (key, value) in map {
-            if !value.is_string() {
-                self.add(
-                    &format!("{field}[{key}]"),
-                    format!("must be a string, not {}; put it in quotes", type_of(value)),
+                self.report(
+                    &field,
+                    format!("must be a string, not {}", describe_type(value)),
                 );
             }
         }
     }
 
-    fn node(&mut self, schema: &Value, value: &Value, field: &str) {
-        let wanted = schema["type"].as_str();
-        let must_be = |kind: &str| format!("must be {kind}, not {}", type_of(value));
-        match (wanted, value) {
-            (Some("object"), Value::Object(object)) => self.object(schema, object, field),
-            (Some("object"), _) => self.add(field, must_be("an object")),
-            (Some("array"), Value::Array(items)) => self.list(schema, items, field),
-            (Some("array"), _) => self.add(field, must_be("a list")),
-            (Some("string"), Value::String(text)) => self.text(schema, text, field),
-            (Some("string"), _) => self.add(field, must_be("a string")),
+    fn check_string_map(&mut self, field: &str, value: &Value) {
+        let Some(map) = value.as_object() else {
+            self.report(
+                field,
+                format!("must be an object, not {}", describe_type(value)),
+            );
+            return;
+        };
+        for (key, value) in map {
+            if !value.is_string() {
+                self.report(
+                    &format!("{field}[{key}]"),
+                    format!(
+                        "must be a string, not {}; put it in quotes",
+                        describe_type(value)
+                    ),
+                );
+            }
+        }
+    }
+
+    fn check_value(&mut self, schema: &Value, value: &Value, field: &str) {
+        let expected_type = schema["type"].as_str();
+        let must_be = |kind: &str| format!("must be {kind}, not {}", describe_type(value));
+        match (expected_type, value) {
+            (Some("object"), Value::Object(object)) => self.check_object(schema, object, field),
+            (Some("object"), _) => self.report(field, must_be("an object")),
+            (Some("array"), Value::Array(items)) => self.check_list(schema, items, field),
+            (Some("array"), _) => self.report(field, must_be("a list")),
+            (Some("string"), Value::String(text)) => self.check_string(schema, text, field),
+            (Some("string"), _) => self.report(field, must_be("a string")),
             (Some("integer"), _) => match value.as_i64() {
-                Some(number) => self.integer(schema, number, field),
-                None => self.add(field, must_be("an integer")),
+                Some(number) => self.check_integer(schema, number, field),
+                None => self.report(field, must_be("an integer")),
             },
             _ => {}
         }
         if let Some(allowed) = schema.get("enum").and_then(Value::as_array)
-            && wanted == Some(json_type(value))
+            && expected_type == Some(json_type(value))
             && !allowed.contains(value)
         {
-            let allowed = allowed.iter().map(quoted).collect::<Vec<_>>().join(", ");
+            let allowed = allowed.iter().map(quote).collect::<Vec<_>>().join(", ");
             let message = format!(
                 "{} is not supported; must be one of {allowed}",
-                quoted(value)
+                quote(value)
             );
-            self.add(field, message);
+            self.report(field, message);
         }
     }
 
-    fn object(&mut self, schema: &Value, object: &Map<String, Value>, field: &str) {
+    fn check_object(&mut self, schema: &Value, object: &Map<String, Value>, field: &str) {
         let join = |key: &str| {
             if field.is_empty() {
                 key.to_owned()
@@ -118,83 +130,83 @@ impl Found {
                 format!("{field}.{key}")
             }
         };
-        for missing in words(&schema["required"]).filter(|key| !object.contains_key(*key)) {
-            self.add(&join(missing), "is required");
+        for missing in string_items(&schema["required"]).filter(|key| !object.contains_key(*key)) {
+            self.report(&join(missing), "is required");
         }
         if let Some(maximum) = schema.get("maxProperties").and_then(Value::as_u64)
             && object.len() as u64 > maximum
         {
-            self.add(field, format!("must have no more than {maximum} entries"));
+            self.report(field, format!("must have no more than {maximum} entries"));
         }
         let properties = schema.get("properties").and_then(Value::as_object);
-        let others = schema.get("additionalProperties");
+        let additional = schema.get("additionalProperties");
         // `metadata` is validated separately by `check_metadata`.
-        let open = field == "metadata" || (properties.is_none() && others.is_none());
+        let allows_unknown = field == "metadata" || (properties.is_none() && additional.is_none());
         for (key, value) in object {
             if let Some(schema) = properties.and_then(|properties| properties.get(key)) {
-                self.node(schema, value, &join(key));
-            } else if let Some(schema) = others {
-                self.node(schema, value, &format!("{field}[{key}]"));
-            } else if !open {
+                self.check_value(schema, value, &join(key));
+            } else if let Some(schema) = additional {
+                self.check_value(schema, value, &format!("{field}[{key}]"));
+            } else if !allows_unknown {
                 let known = properties
                     .into_iter()
                     .flat_map(Map::keys)
                     .map(String::as_str);
-                self.add(&join(key), unknown(known, key));
+                self.report(&join(key), unknown_field_message(known, key));
             }
         }
     }
 
-    fn list(&mut self, schema: &Value, items: &[Value], field: &str) {
+    fn check_list(&mut self, schema: &Value, items: &[Value], field: &str) {
         let count = items.len() as u64;
         if let Some(minimum) = schema.get("minItems").and_then(Value::as_u64)
             && count < minimum
         {
-            self.add(field, format!("must have at least {minimum} items"));
+            self.report(field, format!("must have at least {minimum} items"));
         }
         if let Some(maximum) = schema.get("maxItems").and_then(Value::as_u64)
             && count > maximum
         {
-            self.add(field, format!("must have no more than {maximum} items"));
+            self.report(field, format!("must have no more than {maximum} items"));
         }
         let list_type = schema.get("x-kubernetes-list-type").and_then(Value::as_str);
         let mut seen = BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
-            let at = format!("{field}[{index}]");
+            let item_path = format!("{field}[{index}]");
             if let Some(schema) = schema.get("items") {
-                self.node(schema, item, &at);
+                self.check_value(schema, item, &item_path);
             }
             let identity = match list_type {
                 Some("set") => item.to_string(),
-                Some("map") => words(&schema["x-kubernetes-list-map-keys"])
+                Some("map") => string_items(&schema["x-kubernetes-list-map-keys"])
                     .map(|key| item[key].to_string())
                     .collect(),
                 _ => continue,
             };
             if !seen.insert(identity) {
-                self.add(&at, "is in the list twice");
+                self.report(&item_path, "is in the list twice");
             }
         }
     }
 
-    fn text(&mut self, schema: &Value, text: &str, field: &str) {
+    fn check_string(&mut self, schema: &Value, text: &str, field: &str) {
         let length = text.chars().count() as u64;
         if let Some(minimum) = schema.get("minLength").and_then(Value::as_u64)
             && length < minimum
         {
-            self.add(field, format!("must be at least {minimum} characters long"));
+            self.report(field, format!("must be at least {minimum} characters long"));
         }
         if let Some(maximum) = schema.get("maxLength").and_then(Value::as_u64)
             && length > maximum
         {
-            self.add(
+            self.report(
                 field,
                 format!("must be no more than {maximum} characters long"),
             );
         }
     }
 
-    fn integer(&mut self, schema: &Value, number: i64, field: &str) {
+    fn check_integer(&mut self, schema: &Value, number: i64, field: &str) {
         let minimum = schema.get("minimum").and_then(Value::as_i64);
         let maximum = schema.get("maximum").and_then(Value::as_i64);
         if minimum.is_some_and(|minimum| number < minimum)
@@ -206,13 +218,13 @@ impl Found {
                 (None, Some(maximum)) => format!("less than or equal to {maximum}"),
                 (None, None) => return,
             };
-            self.add(field, format!("must be {range}, not {number}"));
+            self.report(field, format!("must be {range}, not {number}"));
         }
     }
 }
 
 /// Returns the error message for an unknown field, suggesting the most similar known field.
-fn unknown<'a>(known: impl Iterator<Item = &'a str>, key: &str) -> String {
+fn unknown_field_message<'a>(known: impl Iterator<Item = &'a str>, key: &str) -> String {
     let distance = |name: &str| strsim::levenshtein(&name.to_lowercase(), &key.to_lowercase());
     let nearest = known.map(|name| (distance(name), name)).min();
     match nearest {
@@ -223,7 +235,7 @@ fn unknown<'a>(known: impl Iterator<Item = &'a str>, key: &str) -> String {
     }
 }
 
-fn quoted(value: &Value) -> String {
+fn quote(value: &Value) -> String {
     match value.as_str() {
         Some(text) => format!("'{text}'"),
         None => value.to_string(),
@@ -248,7 +260,7 @@ fn is_whole(number: &serde_json::Number) -> bool {
 }
 
 /// Describes the type of `value` for error messages.
-fn type_of(value: &Value) -> &'static str {
+fn describe_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "nothing",
         Value::Bool(_) => "a boolean",

@@ -143,14 +143,14 @@ impl Port {
                 .filter(|it| it.node.as_deref() == Some(node))
                 .collect();
         }
-        let hinted = |names: fn(&Hints) -> &[String], wanted: &str| {
+        let hinted = |names: fn(&Hints) -> &[String], target: &str| {
             let mut selected = Vec::new();
             for endpoint in all().filter(|it| it.state == EndpointState::Ready) {
                 let names = endpoint.hints.as_deref().map(names);
                 if names
                     .filter(|it| !it.is_empty())?
                     .iter()
-                    .any(|it| it == wanted)
+                    .any(|it| it == target)
                 {
                     selected.push(endpoint);
                 }

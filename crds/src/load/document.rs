@@ -13,9 +13,9 @@ use super::error::{LoadError, LoadErrors, Problem};
 use crate::generate::exact_integer;
 
 /// Maximum number of YAML documents per file.
-const MOST_DOCUMENTS: usize = 10_000;
+const MAX_DOCUMENTS: usize = 10_000;
 /// Maximum number of YAML nodes per file: enough for `MAX_DOCUMENTS` objects with 40 fields each.
-const MOST_NODES: usize = 1_000_000;
+const MAX_NODES: usize = 1_000_000;
 
 /// One document of a file, or one item of a document that is a list.
 pub(super) struct Document {
@@ -37,29 +37,29 @@ pub(super) struct Document {
 pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
     let source: Vec<&str> = text.lines().collect();
     // Count the documents before parsing, because parsing an oversized file is slow.
-    if let Some(line) = beginnings(&source).nth(MOST_DOCUMENTS) {
+    if let Some(line) = document_starts(&source).nth(MAX_DOCUMENTS) {
         let problem = Problem::TooLong {
-            most: MOST_DOCUMENTS,
+            most: MAX_DOCUMENTS,
             what: "documents",
         };
         let line = u64::try_from(line + 1).ok();
-        return Err(LoadErrors(vec![LoadError::of_file(file, line, problem)]));
+        return Err(LoadErrors(vec![LoadError::for_file(file, line, problem)]));
     }
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
-            max_documents: MOST_DOCUMENTS,
-            max_nodes: MOST_NODES,
+            max_documents: MAX_DOCUMENTS,
+            max_nodes: MAX_NODES,
             // The parser emits both a start and an end event for a list or map.
-            max_events: 4 * MOST_NODES,
+            max_events: 4 * MAX_NODES,
         },
     };
     let nodes = serde_saphyr::from_multiple_with_options(text, options);
     let nodes: Vec<Spanned<Node>> = nodes.map_err(|error| {
         let line = error.location().map(|location| location.line());
         let number = line.and_then(|line| usize::try_from(line).ok()?.checked_sub(1));
-        let there = number.and_then(|number| source.get(number).copied());
-        let problem = problem(&error, there.unwrap_or_default());
-        LoadErrors(vec![LoadError::of_file(file, line, problem)])
+        let source_line = number.and_then(|number| source.get(number).copied());
+        let problem = classify_parse_error(&error, source_line.unwrap_or_default());
+        LoadErrors(vec![LoadError::for_file(file, line, problem)])
     })?;
     Ok(nodes
         .into_iter()
@@ -73,7 +73,7 @@ pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> 
                 value,
                 lines: Rc::new(lines),
             };
-            document.objects()
+            document.into_objects()
         })
         .collect())
 }
@@ -87,7 +87,7 @@ pub fn begins_document(line: &str) -> bool {
 }
 
 /// Returns the indices of the lines on which documents start.
-fn beginnings(source: &[&str]) -> impl Iterator<Item = usize> {
+fn document_starts(source: &[&str]) -> impl Iterator<Item = usize> {
     let is_content = |line: &&str| !line.trim().is_empty() && !line.starts_with(['#', '%']);
     let first = source.iter().position(is_content);
     let lines = source.iter().enumerate();
@@ -96,17 +96,17 @@ fn beginnings(source: &[&str]) -> impl Iterator<Item = usize> {
         .map(|(index, _)| index)
 }
 
-fn problem(error: &Error, source: &str) -> Problem {
+fn classify_parse_error(error: &Error, source: &str) -> Problem {
     let error = error.without_snippet();
-    let (most, what) = match error {
+    let (limit, unit) = match error {
         Error::Budget {
             breach: BudgetBreach::Documents { .. },
             ..
-        } => (MOST_DOCUMENTS, "documents"),
+        } => (MAX_DOCUMENTS, "documents"),
         Error::Budget {
             breach: BudgetBreach::Nodes { .. },
             ..
-        } => (MOST_NODES, "values"),
+        } => (MAX_NODES, "values"),
         other => {
             let mut cause = other.render_with_formatter(&UserMessageFormatter);
             // YAML copied from web pages often contains non-breaking spaces.
@@ -116,13 +116,16 @@ fn problem(error: &Error, source: &str) -> Problem {
             return Problem::Malformed(cause);
         }
     };
-    Problem::TooLong { most, what }
+    Problem::TooLong {
+        most: limit,
+        what: unit,
+    }
 }
 
 impl Document {
     /// Expands a `List`, as printed by `kubectl get -o yaml`, into its items. Any other document is
     /// returned unchanged.
-    fn objects(mut self) -> Vec<Self> {
+    fn into_objects(mut self) -> Vec<Self> {
         let is_list = self.value["apiVersion"] == "v1" && self.value["kind"] == "List";
         let items = self.value.get_mut("items").and_then(Value::as_array_mut);
         let Some(items) = items.filter(|_| is_list).map(std::mem::take) else {
@@ -194,7 +197,7 @@ fn into_value(
     let value = match node.value {
         Node::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
             // Treat `3600.0` and `3.6e3` as integers, as kubectl does.
-            Some(number) if has_point(source, node.defined) => {
+            Some(number) if is_float_literal(source, node.defined) => {
                 exact_integer(number).map_or(value, Value::from)
             }
             _ => value,
@@ -229,16 +232,16 @@ fn into_value(
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
 /// Other numbers that parse as floats have a leading `0`, which kubectl reads as octal.
-fn has_point(source: &[&str], place: Location) -> bool {
-    let at = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
-    let line = at(place.line()).and_then(|line| source.get(line));
-    let (Some(line), Some(column)) = (line, at(place.column())) else {
+fn is_float_literal(source: &[&str], location: Location) -> bool {
+    let to_index = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
+    let line = to_index(location.line()).and_then(|line| source.get(line));
+    let (Some(line), Some(column)) = (line, to_index(location.column())) else {
         return false;
     };
     line.chars()
         .skip(column)
-        .take_while(|letter| letter.is_ascii_alphanumeric() || "+-._".contains(*letter))
-        .any(|letter| matches!(letter, '.' | 'e' | 'E'))
+        .take_while(|c| c.is_ascii_alphanumeric() || "+-._".contains(*c))
+        .any(|c| matches!(c, '.' | 'e' | 'E'))
 }
 
 impl<'de> Deserialize<'de> for Node {

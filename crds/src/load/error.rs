@@ -77,7 +77,7 @@ fn kinds() -> String {
 
 impl LoadError {
     /// Creates an error that concerns the whole file.
-    pub(super) fn of_file(file: &str, line: Option<u64>, problem: Problem) -> Self {
+    pub(super) fn for_file(file: &str, line: Option<u64>, problem: Problem) -> Self {
         Self {
             file: file.to_owned(),
             line,

@@ -58,9 +58,9 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
     let mut errors = Vec::new();
     let mut seen: HashMap<(Kind, String), usize> = HashMap::new();
     for document in &documents {
-        match accept(document, &mut manifests) {
+        match load_document(document, &mut manifests) {
             Ok(object) => match seen.entry(object) {
-                Entry::Vacant(place) => _ = place.insert(document.number),
+                Entry::Vacant(entry) => _ = entry.insert(document.number),
                 Entry::Occupied(first) => {
                     let first = *first.get();
                     let problem = Problem::Duplicate { first };
@@ -75,7 +75,7 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
         }
     }
     if documents.is_empty() {
-        errors.push(LoadError::of_file(file, None, Problem::Empty));
+        errors.push(LoadError::for_file(file, None, Problem::Empty));
     }
     if errors.is_empty() {
         Ok(manifests)
@@ -85,24 +85,28 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
 }
 
 /// Validates a document and adds it to `manifests`. Returns its kind and `namespace/name`.
-fn accept(
+fn load_document(
     document: &Document,
     manifests: &mut Manifests,
 ) -> Result<(Kind, String), Vec<(String, Problem)>> {
-    let one = |field: &str, problem| vec![(field.to_owned(), problem)];
+    let single_error = |field: &str, problem| vec![(field.to_owned(), problem)];
     let value = &document.value;
     if !value.is_object() {
-        return Err(one("", Problem::NotAnObject));
+        return Err(single_error("", Problem::NotAnObject));
     }
-    let version = text_of(value, "apiVersion").map_err(|problem| one("apiVersion", problem))?;
-    let kind = text_of(value, "kind").map_err(|problem| one("kind", problem))?;
+    let version = required_string(value, "apiVersion")
+        .map_err(|problem| single_error("apiVersion", problem))?;
+    let kind = required_string(value, "kind").map_err(|problem| single_error("kind", problem))?;
     if version != format!("{GROUP}/{VERSION}") {
         let found = version.to_owned();
-        return Err(one("apiVersion", Problem::UnknownVersion { found }));
+        return Err(single_error(
+            "apiVersion",
+            Problem::UnknownVersion { found },
+        ));
     }
     let Some(kind) = Kind::from_name(kind) else {
         let found = kind.to_owned();
-        return Err(one("kind", Problem::UnknownKind { found }));
+        return Err(single_error("kind", Problem::UnknownKind { found }));
     };
     check::create(kind, value).map_err(|violations| {
         violations
@@ -111,13 +115,14 @@ fn accept(
             .collect::<Vec<_>>()
     })?;
     let object = check::with_defaults(kind, value);
-    let typed = |error: serde_json::Error| one("", Problem::Invalid(error.to_string()));
+    let deserialize_error =
+        |error: serde_json::Error| single_error("", Problem::Invalid(error.to_string()));
     let name = match kind {
         Kind::GetVpnGroup => push(&mut manifests.groups, object),
         Kind::SecurityAssociation => push(&mut manifests.security_associations, object),
         Kind::GroupMember => push(&mut manifests.members, object),
     };
-    Ok((kind, name.map_err(typed)?))
+    Ok((kind, name.map_err(deserialize_error)?))
 }
 
 /// Deserializes `object`, appends it to `list` and returns its `namespace/name`.
@@ -132,7 +137,7 @@ fn push<T: DeserializeOwned + ResourceExt>(
     Ok(name)
 }
 
-fn text_of<'a>(value: &'a Value, field: &str) -> Result<&'a str, Problem> {
+fn required_string<'a>(value: &'a Value, field: &str) -> Result<&'a str, Problem> {
     match value.get(field) {
         None => Err(Problem::Invalid("is required".to_owned())),
         Some(Value::String(text)) => Ok(text),

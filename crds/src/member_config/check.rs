@@ -9,21 +9,25 @@ use super::{
 };
 
 /// Largest valid group ID.
-const HIGHEST_GROUP: u32 = 2_147_483_647;
+const MAX_GROUP_ID: u32 = 2_147_483_647;
 
 /// Supported numbers of data path queues.
-const QUEUES: [u8; 5] = [1, 2, 4, 8, 16];
+const VALID_QUEUE_COUNTS: [u8; 5] = [1, 2, 4, 8, 16];
 
 /// A validation error in one configuration field.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Complaint {
+pub struct InvalidField {
     /// Path of the field, such as `groups[0].keyServers`.
     pub field: String,
     /// Description of the error and its remedy.
     pub problem: String,
 }
 
-impl Complaint {
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `InvalidField`")]
+pub type Complaint = InvalidField;
+
+impl InvalidField {
     /// Creates a validation error for `field`.
     pub fn new(field: impl fmt::Display, problem: impl fmt::Display) -> Self {
         Self {
@@ -38,11 +42,11 @@ impl MemberConfig {
     ///
     /// # Errors
     /// The first invalid field.
-    pub fn check(&self) -> Result<(), Complaint> {
+    pub fn check(&self) -> Result<(), InvalidField> {
         check_name("name", &self.name, 63)?;
         check_interface("tunDevice", &self.tun_device)?;
         if !(1..=8).contains(&self.interfaces.len()) {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "interfaces",
                 format!("must list 1 to 8 interfaces, not {}", self.interfaces.len()),
             ));
@@ -50,7 +54,7 @@ impl MemberConfig {
         for (index, interface) in self.interfaces.iter().enumerate() {
             check_interface(&format!("interfaces[{index}]"), interface)?;
             if *interface == self.tun_device {
-                return Err(Complaint::new(
+                return Err(InvalidField::new(
                     format!("interfaces[{index}]"),
                     "is the TUN device itself; name the interface that carries the traffic",
                 ));
@@ -59,13 +63,13 @@ impl MemberConfig {
         if let Some(interface) = &self.local_interface
             && !self.interfaces.contains(interface)
         {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "localInterface",
                 format!("`{interface}` must be one of `interfaces`"),
             ));
         }
         if self.mtu_bytes != 0 && !(1280..=9000).contains(&self.mtu_bytes) {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "mtuBytes",
                 format!(
                     "must be 0 (auto-detect) or 1280 to 9000, not {}",
@@ -73,8 +77,8 @@ impl MemberConfig {
                 ),
             ));
         }
-        if !QUEUES.contains(&self.packet_queues) {
-            return Err(Complaint::new(
+        if !VALID_QUEUE_COUNTS.contains(&self.packet_queues) {
+            return Err(InvalidField::new(
                 "packetQueues",
                 format!("must be 1, 2, 4, 8 or 16, not {}", self.packet_queues),
             ));
@@ -82,14 +86,14 @@ impl MemberConfig {
         check_identity("identity", &self.identity)?;
         check_flows("allowClear", &self.allow_clear)?;
         if self.failure_mode == FailureMode::FailOpen && !self.allow_clear.is_empty() {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "allowClear",
                 "has no effect with `failureMode: FailOpen`; remove one of the two",
             ));
         }
         self.network.check()?;
         if self.groups.is_empty() {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "groups",
                 "must list at least one group to join",
             ));
@@ -100,7 +104,7 @@ impl MemberConfig {
                 .iter()
                 .any(|other| other.group_id == group.group_id)
             {
-                return Err(Complaint::new(
+                return Err(InvalidField::new(
                     format!("groups[{index}].groupID"),
                     format!("group {} is listed twice", group.group_id),
                 ));
@@ -111,21 +115,21 @@ impl MemberConfig {
 }
 
 impl NetworkConfig {
-    fn check(&self) -> Result<(), Complaint> {
+    fn check(&self) -> Result<(), InvalidField> {
         if self.mark == 0 {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "network.mark",
                 "must not be 0, which is the fwmark of unmarked packets",
             ));
         }
         if !(256..=2_000_000_000).contains(&self.routing_table) {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "network.routingTable",
                 "must be 256 to 2000000000; lower numbers are reserved for the system",
             ));
         }
         if !(1..=28_000).contains(&self.rule_preference) {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 "network.rulePreference",
                 "must be 1 to 28000, before the system's main table at 32766",
             ));
@@ -135,15 +139,15 @@ impl NetworkConfig {
 }
 
 impl GroupConfig {
-    fn check_for_gikev2(&self, field: &str) -> Result<(), Complaint> {
+    fn check_for_gikev2(&self, field: &str) -> Result<(), InvalidField> {
         if self.group_address.is_some() {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 format!("{field}.groupAddress"),
                 "requires `protocol: GDOI`; G-IKEv2 identifies a group by `groupID`",
             ));
         }
         if self.key_server_identities.is_empty() {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 format!("{field}.keyServerIdentities"),
                 "must list at least one key server identity, for example {type: FQDN, value: \"*.keyserver.getvpn\"}",
             ));
@@ -152,36 +156,36 @@ impl GroupConfig {
     }
 
     /// Rejects settings that GDOI does not support, rather than silently ignoring them.
-    fn check_for_gdoi(&self, field: &str) -> Result<(), Complaint> {
-        let refuse = |name: &str, problem: &str| {
-            Err(Complaint::new(
+    fn check_for_gdoi(&self, field: &str) -> Result<(), InvalidField> {
+        let reject = |name: &str, problem: &str| {
+            Err(InvalidField::new(
                 format!("{field}.{name}"),
                 format!("with `protocol: GDOI`, {problem}"),
             ))
         };
-        let by_key = self.authentication.certificate.is_none();
-        let identity = self.identity.as_ref().filter(|_| by_key);
+        let uses_psk = self.authentication.certificate.is_none();
+        let identity = self.identity.as_ref().filter(|_| uses_psk);
         if identity.is_some_and(|identity| identity.kind == IdentityKind::DistinguishedName) {
-            return refuse(
+            return reject(
                 "identity.type",
                 "use FQDN or KeyID, or remove `identity` to identify the member by its address",
             );
         }
         let mut names = self.key_server_identities.iter();
         if let Some(index) = names.position(|name| name.value.starts_with("*.")) {
-            return refuse(
+            return reject(
                 &format!("keyServerIdentities[{index}].value"),
                 "wildcards are not supported; list each key server's identity, or none if the key servers use their addresses as identities",
             );
         }
         if self.proposals.is_some() {
-            return refuse(
+            return reject(
                 "proposals",
                 "the member always offers all supported proposals; remove the field",
             );
         }
         if self.nat_traversal == NatTraversal::Required {
-            return refuse(
+            return reject(
                 "natTraversal",
                 "NAT traversal cannot be Required; use Auto or Disabled",
             );
@@ -189,19 +193,19 @@ impl GroupConfig {
         Ok(())
     }
 
-    fn check(&self, field: &str) -> Result<(), Complaint> {
+    fn check(&self, field: &str) -> Result<(), InvalidField> {
         match self.protocol {
             KeyProtocol::GIkev2 => self.check_for_gikev2(field)?,
             KeyProtocol::Gdoi => self.check_for_gdoi(field)?,
         }
-        if self.group_id > HIGHEST_GROUP {
-            return Err(Complaint::new(
+        if self.group_id > MAX_GROUP_ID {
+            return Err(InvalidField::new(
                 format!("{field}.groupID"),
-                format!("must be 0 to {HIGHEST_GROUP}, not {}", self.group_id),
+                format!("must be 0 to {MAX_GROUP_ID}, not {}", self.group_id),
             ));
         }
         if !(1..=8).contains(&self.key_servers.len()) {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 format!("{field}.keyServers"),
                 format!(
                     "must list 1 to 8 key servers, not {}",
@@ -211,7 +215,7 @@ impl GroupConfig {
         }
         for (index, server) in self.key_servers.iter().enumerate() {
             if server.port() == 0 || server.ip().is_unspecified() || server.ip().is_multicast() {
-                return Err(Complaint::new(
+                return Err(InvalidField::new(
                     format!("{field}.keyServers[{index}]"),
                     format!(
                         "`{server}` is not a valid key server address; expected a value such as 192.0.2.1:848"
@@ -226,7 +230,7 @@ impl GroupConfig {
             let field = format!("{field}.keyServerIdentities[{index}]");
             check_identity(&field, identity)?;
             if identity.kind == IdentityKind::DistinguishedName {
-                return Err(Complaint::new(
+                return Err(InvalidField::new(
                     format!("{field}.type"),
                     "DistinguishedName is not supported for key servers; use an FQDN from the key server's certificate",
                 ));
@@ -235,25 +239,25 @@ impl GroupConfig {
         if let Some(proposals) = &self.proposals
             && !(1..=8).contains(&proposals.len())
         {
-            return Err(Complaint::new(
+            return Err(InvalidField::new(
                 format!("{field}.proposals"),
                 format!("must list 1 to 8 proposals, not {}", proposals.len()),
             ));
         }
         check_flows(&format!("{field}.bypass"), &self.bypass)?;
         let receivers = self.multicast_receivers.as_deref().unwrap_or_default();
-        for (name, addresses, whose) in [
+        for (name, addresses, owner) in [
             ("multicastReceivers", receivers, "another member"),
             ("rekeySources", &self.rekey_sources, "a key server"),
         ] {
-            let wrong = |address: &IpAddr| {
+            let is_invalid = |address: &IpAddr| {
                 address.is_multicast() || address.is_unspecified() || address.is_loopback()
             };
-            if let Some(index) = addresses.iter().position(wrong) {
-                return Err(Complaint::new(
+            if let Some(index) = addresses.iter().position(is_invalid) {
+                return Err(InvalidField::new(
                     format!("{field}.{name}[{index}]"),
                     format!(
-                        "`{}` is not a valid address for {whose}; expected a unicast address such as 192.0.2.7",
+                        "`{}` is not a valid address for {owner}; expected a unicast address such as 192.0.2.7",
                         addresses[index]
                     ),
                 ));
@@ -265,11 +269,11 @@ impl GroupConfig {
             &authentication.certificate,
         ) {
             (Some(_), None) | (None, Some(_)) => Ok(()),
-            (Some(_), Some(_)) => Err(Complaint::new(
+            (Some(_), Some(_)) => Err(InvalidField::new(
                 format!("{field}.authentication"),
                 "set preSharedKeyFile or certificate, not both",
             )),
-            (None, None) => Err(Complaint::new(
+            (None, None) => Err(InvalidField::new(
                 format!("{field}.authentication"),
                 "set preSharedKeyFile or certificate",
             )),
@@ -277,10 +281,10 @@ impl GroupConfig {
     }
 }
 
-fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), Complaint> {
+fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), InvalidField> {
     flows.iter().enumerate().try_for_each(|(index, flow)| {
         flow.check()
-            .map_err(|problem| Complaint::new(format!("{field}[{index}]"), problem))
+            .map_err(|problem| InvalidField::new(format!("{field}[{index}]"), problem))
     })
 }
 
@@ -288,16 +292,16 @@ fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), Complaint> {
 ///
 /// # Errors
 /// If the name is empty, too long or contains invalid characters.
-pub fn check_name(field: &str, name: &str, longest: usize) -> Result<(), Complaint> {
-    let plain = name
+pub fn check_name(field: &str, name: &str, max_len: usize) -> Result<(), InvalidField> {
+    let has_valid_chars = name
         .bytes()
-        .all(|octet| octet.is_ascii_alphanumeric() || octet == b'-' || octet == b'_');
-    if plain && (1..=longest).contains(&name.len()) {
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    if has_valid_chars && (1..=max_len).contains(&name.len()) {
         Ok(())
     } else {
-        Err(Complaint::new(
+        Err(InvalidField::new(
             field,
-            format!("`{name}` must be 1 to {longest} letters, digits, `-` or `_`"),
+            format!("`{name}` must be 1 to {max_len} letters, digits, `-` or `_`"),
         ))
     }
 }
@@ -306,25 +310,25 @@ pub fn check_name(field: &str, name: &str, longest: usize) -> Result<(), Complai
 ///
 /// # Errors
 /// If the name is malformed or is `lo`.
-pub fn check_interface(field: &str, name: &str) -> Result<(), Complaint> {
-    let plain = name
+pub fn check_interface(field: &str, name: &str) -> Result<(), InvalidField> {
+    let has_valid_chars = name
         .bytes()
-        .all(|octet| octet.is_ascii_alphanumeric() || b"-_.@".contains(&octet));
-    if plain && (1..=15).contains(&name.len()) && name != "lo" {
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
+    if has_valid_chars && (1..=15).contains(&name.len()) && name != "lo" {
         Ok(())
     } else {
-        Err(Complaint::new(
+        Err(InvalidField::new(
             field,
             format!("`{name}` is not a valid interface name (1 to 15 characters, not `lo`)"),
         ))
     }
 }
 
-fn check_identity(field: &str, identity: &IdentityConfig) -> Result<(), Complaint> {
+fn check_identity(field: &str, identity: &IdentityConfig) -> Result<(), InvalidField> {
     if (1..=255).contains(&identity.value.len()) {
         Ok(())
     } else {
-        Err(Complaint::new(
+        Err(InvalidField::new(
             format!("{field}.value"),
             "must be 1 to 255 bytes long",
         ))

@@ -34,12 +34,12 @@ pub struct FlowEntry {
 
 /// An IP protocol number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Text")]
+#[serde(try_from = "NumberOrString")]
 pub struct Protocol(pub u8);
 
 /// A port or a range of ports.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "Text")]
+#[serde(try_from = "NumberOrString")]
 pub struct Ports(pub RangeInclusive<u16>);
 
 impl Ord for Ports {
@@ -58,12 +58,12 @@ impl PartialOrd for Ports {
 /// A YAML scalar that may be a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Text {
+enum NumberOrString {
     Number(u32),
     Text(String),
 }
 
-impl Text {
+impl NumberOrString {
     fn into_string(self) -> String {
         match self {
             Self::Number(number) => number.to_string(),
@@ -97,10 +97,10 @@ impl Protocol {
     }
 }
 
-impl TryFrom<Text> for Protocol {
+impl TryFrom<NumberOrString> for Protocol {
     type Error = String;
 
-    fn try_from(text: Text) -> Result<Self, String> {
+    fn try_from(text: NumberOrString) -> Result<Self, String> {
         let text = text.into_string();
         let number = Self::number(&text).unwrap_or(0);
         if number == 0 {
@@ -113,10 +113,10 @@ impl TryFrom<Text> for Protocol {
     }
 }
 
-impl TryFrom<Text> for Ports {
+impl TryFrom<NumberOrString> for Ports {
     type Error = String;
 
-    fn try_from(text: Text) -> Result<Self, String> {
+    fn try_from(text: NumberOrString) -> Result<Self, String> {
         text.into_string().parse()
     }
 }

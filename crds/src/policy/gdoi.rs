@@ -99,7 +99,7 @@ impl GroupPolicy {
         ];
         let losses = losses.into_iter();
         losses
-            .filter_map(|(holds, loss)| holds.then_some(loss))
+            .filter_map(|(applies, loss)| applies.then_some(loss))
             .collect()
     }
 }

@@ -5,10 +5,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::gdoi::GdoiPolicy;
-use super::validate::Findings;
+use super::validate::PolicyErrors;
 
 /// Maximum number of IKE proposals per group.
-const MOST_PROPOSALS: usize = 8;
+const MAX_PROPOSALS: usize = 8;
 
 /// IKE proposals, concurrency limits and no-quorum behaviour for registrations.
 ///
@@ -66,16 +66,16 @@ mod text_only {
 
 impl Default for RegistrationPolicy {
     fn default() -> Self {
-        let with = |key_exchange| IkeProposal {
+        let proposal = |key_exchange| IkeProposal {
             key_exchange,
             ..IkeProposal::default()
         };
         Self {
             without_quorum: WithoutQuorum::default(),
             proposals: vec![
-                with(IkeKeyExchange::X25519MlKem768),
-                with(IkeKeyExchange::X25519),
-                with(IkeKeyExchange::Ecp384),
+                proposal(IkeKeyExchange::X25519MlKem768),
+                proposal(IkeKeyExchange::X25519),
+                proposal(IkeKeyExchange::Ecp384),
             ],
             request_limit: 0,
             resource_threshold_percent: 75,
@@ -90,17 +90,17 @@ impl RegistrationPolicy {
         self.gdoi.is_some() && self.proposals.is_empty()
     }
 
-    pub(super) fn validate(&self, findings: &mut Findings) {
+    pub(super) fn validate(&self, errors: &mut PolicyErrors) {
         let proposals = &self.proposals;
-        if !(1..=MOST_PROPOSALS).contains(&proposals.len()) && !self.is_gdoi_only() {
-            findings.add(
+        if !(1..=MAX_PROPOSALS).contains(&proposals.len()) && !self.is_gdoi_only() {
+            errors.add(
                 "registration.proposals",
                 format!("{} proposals", proposals.len()),
-                format!("there must be 1 to {MOST_PROPOSALS}"),
+                format!("there must be 1 to {MAX_PROPOSALS}"),
                 "list the algorithm combinations that members may register with",
             );
         }
-        findings.range(
+        errors.check_range(
             "registration.resourceThresholdPercent",
             self.resource_threshold_percent,
             1,

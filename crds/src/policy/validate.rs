@@ -53,9 +53,9 @@ impl TryFrom<GroupPolicy> for ValidatedPolicy {
 
 /// Accumulator for policy validation errors.
 #[derive(Default)]
-pub(super) struct Findings(Vec<PolicyError>);
+pub(super) struct PolicyErrors(Vec<PolicyError>);
 
-impl Findings {
+impl PolicyErrors {
     pub(super) fn add(
         &mut self,
         field: impl Into<String>,
@@ -78,7 +78,7 @@ impl Findings {
         });
     }
 
-    pub(super) fn range(&mut self, field: &str, value: impl Into<u64>, low: u64, high: u64) {
+    pub(super) fn check_range(&mut self, field: &str, value: impl Into<u64>, low: u64, high: u64) {
         let value = value.into();
         if !(low..=high).contains(&value) {
             self.add(
@@ -97,22 +97,22 @@ impl GroupPolicy {
     /// # Errors
     /// All violations, each with its field, value, constraint and remedy.
     pub fn validate(&self) -> Result<(), Vec<PolicyError>> {
-        let mut findings = Findings::default();
-        self.validate_group(&mut findings);
-        self.registration.validate(&mut findings);
-        self.validate_rekey(&mut findings);
-        association::validate_all(self, &mut findings);
-        gdoi::validate(self, &mut findings);
-        if findings.0.is_empty() {
+        let mut errors = PolicyErrors::default();
+        self.validate_group(&mut errors);
+        self.registration.validate(&mut errors);
+        self.validate_rekey(&mut errors);
+        association::validate_all(self, &mut errors);
+        gdoi::validate(self, &mut errors);
+        if errors.0.is_empty() {
             Ok(())
         } else {
-            Err(findings.0)
+            Err(errors.0)
         }
     }
 
     /// Returns the longest TEK lifetime in milliseconds, or 0 if there are no security
     /// associations.
-    pub fn longest_lifetime_ms(&self) -> u64 {
+    pub fn max_lifetime_ms(&self) -> u64 {
         self.security_associations
             .iter()
             .map(|sa| sa.lifetime_ms)
@@ -120,34 +120,40 @@ impl GroupPolicy {
             .unwrap_or(0)
     }
 
-    fn validate_group(&self, findings: &mut Findings) {
-        if !is_label(&self.name, 49) {
-            findings.add(
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `max_lifetime_ms`")]
+    pub fn longest_lifetime_ms(&self) -> u64 {
+        self.max_lifetime_ms()
+    }
+
+    fn validate_group(&self, errors: &mut PolicyErrors) {
+        if !is_dns_label(&self.name, 49) {
+            errors.add(
                 "name",
                 &self.name,
                 "it must start with a letter and contain at most 49 lower-case letters, digits and '-'",
                 "rename the group",
             );
         }
-        findings.range("groupId", self.group_id, 0, 2_147_483_647);
+        errors.check_range("groupId", self.group_id, 0, 2_147_483_647);
         if ![8, 12, 16, 24, 32].contains(&self.sender_id_bits) {
-            findings.add(
+            errors.add(
                 "senderIdBits",
                 self.sender_id_bits,
                 "it must be 8, 12, 16, 24 or 32",
                 "use 24 unless third-party members need fewer",
             );
         }
-        findings.range("prestagedKeys", self.prestaged_keys, 0, 3);
-        findings.range("activationDelayMs", self.activation_delay_ms, 100, 600_000);
-        findings.range(
+        errors.check_range("prestagedKeys", self.prestaged_keys, 0, 3);
+        errors.check_range("activationDelayMs", self.activation_delay_ms, 100, 600_000);
+        errors.check_range(
             "deactivationDelayMs",
             self.deactivation_delay_ms,
             100,
             600_000,
         );
         if self.deactivation_delay_ms < self.activation_delay_ms {
-            findings.add(
+            errors.add(
                 "deactivationDelayMs",
                 self.deactivation_delay_ms,
                 format!(
@@ -160,7 +166,7 @@ impl GroupPolicy {
         for (index, identity) in self.authorization.identities.iter().enumerate() {
             let field = format!("authorization.identities[{index}].value");
             if identity.value.is_empty() {
-                findings.add(
+                errors.add(
                     field,
                     "",
                     "an identity pattern may not be empty",
@@ -170,7 +176,7 @@ impl GroupPolicy {
                 && !identity.value.contains('*')
                 && identity.value.parse::<IpAddr>().is_err()
             {
-                findings.add(
+                errors.add(
                     field,
                     &identity.value,
                     "it must be an IP address",
@@ -180,42 +186,42 @@ impl GroupPolicy {
         }
     }
 
-    fn validate_rekey(&self, findings: &mut Findings) {
+    fn validate_rekey(&self, errors: &mut PolicyErrors) {
         let rekey = &self.rekey;
-        findings.range(
+        errors.check_range(
             "rekey.kekLifetimeSeconds",
             rekey.kek_lifetime_seconds,
             10,
             31_536_000,
         );
-        findings.range("rekey.retransmitAttempts", rekey.retransmit_attempts, 0, 10);
-        findings.range(
+        errors.check_range("rekey.retransmitAttempts", rekey.retransmit_attempts, 0, 10);
+        errors.check_range(
             "rekey.retransmitPeriodMs",
             rekey.retransmit_period_ms,
             50,
             60_000,
         );
-        findings.range("rekey.batchSize", rekey.batch_size, 1, 1_000);
-        findings.range(
+        errors.check_range("rekey.batchSize", rekey.batch_size, 1, 1_000);
+        errors.check_range(
             "rekey.acknowledgementTimeoutMs",
             rekey.acknowledgement_timeout_ms,
             50,
             60_000,
         );
-        findings.range("rekey.evictionThreshold", rekey.eviction_threshold, 1, 10);
-        findings.range("rekey.leadTimeSeconds", rekey.lead_time_seconds, 1, 3_600);
-        let kek = u64::from(rekey.kek_lifetime_seconds).saturating_mul(1_000);
-        let longest = self.longest_lifetime_ms();
-        if kek < longest {
-            findings.add(
+        errors.check_range("rekey.evictionThreshold", rekey.eviction_threshold, 1, 10);
+        errors.check_range("rekey.leadTimeSeconds", rekey.lead_time_seconds, 1, 3_600);
+        let kek_lifetime_ms = u64::from(rekey.kek_lifetime_seconds).saturating_mul(1_000);
+        let max_tek_lifetime_ms = self.max_lifetime_ms();
+        if kek_lifetime_ms < max_tek_lifetime_ms {
+            errors.add(
                 "rekey.kekLifetimeSeconds",
                 rekey.kek_lifetime_seconds,
-                format!("the key encryption key must live at least as long as the longest traffic key ({longest} ms)"),
+                format!("the key encryption key must live at least as long as the longest traffic key ({max_tek_lifetime_ms} ms)"),
                 "raise it, or lower the lifetimes of the security associations",
             );
         }
-        if u64::from(rekey.lead_time_seconds).saturating_mul(1_000) >= kek {
-            findings.add(
+        if u64::from(rekey.lead_time_seconds).saturating_mul(1_000) >= kek_lifetime_ms {
+            errors.add(
                 "rekey.leadTimeSeconds",
                 rekey.lead_time_seconds,
                 format!(
@@ -237,22 +243,22 @@ impl GroupPolicy {
                 IpAddr::V6(v6) => v6.is_multicast(),
             };
             if !routable {
-                findings.add(
+                errors.add(
                     "rekey.transport.Multicast.address",
                     address,
                     "it must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8",
                     "choose an address, for example in 239.0.0.0/8",
                 );
             }
-            findings.range("rekey.transport.Multicast.port", *port, 1, 65_535);
-            findings.range("rekey.transport.Multicast.hopLimit", *hop_limit, 1, 255);
+            errors.check_range("rekey.transport.Multicast.port", *port, 1, 65_535);
+            errors.check_range("rekey.transport.Multicast.hopLimit", *hop_limit, 1, 255);
         }
     }
 }
 
 /// Returns whether `text` is a DNS-1035 label of at most `max_len` characters.
-pub(super) fn is_label(text: &str, longest: usize) -> bool {
-    text.len() <= longest
+pub(super) fn is_dns_label(text: &str, max_len: usize) -> bool {
+    text.len() <= max_len
         && text.starts_with(|c: char| c.is_ascii_lowercase())
         && !text.ends_with('-')
         && text

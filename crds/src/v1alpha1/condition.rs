@@ -8,7 +8,11 @@ pub const NEVER_OBSERVED: i64 = -1;
 
 /// Maximum length of a condition message in characters. The API server rejects a status that
 /// exceeds it.
-pub const LONGEST_MESSAGE: usize = 32_768;
+pub const MAX_CONDITION_MESSAGE_LEN: usize = 32_768;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_CONDITION_MESSAGE_LEN`")]
+pub const LONGEST_MESSAGE: usize = MAX_CONDITION_MESSAGE_LEN;
 
 /// Returns [`NEVER_OBSERVED`], for use as a serde default.
 pub(crate) fn never_observed() -> i64 {
@@ -46,7 +50,7 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
                 "message": {
                     "description": "Human-readable explanation.",
                     "type": "string",
-                    "maxLength": LONGEST_MESSAGE,
+                    "maxLength": MAX_CONDITION_MESSAGE_LEN,
                 },
                 "lastTransitionTime": {
                     "description": "When `status` last changed.",
@@ -58,7 +62,7 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
                     "type": "integer",
                     "format": "int64",
                     "minimum": 0,
-                    "maximum": MAXIMUM_GENERATION,
+                    "maximum": MAX_GENERATION,
                 },
             },
         },
@@ -71,7 +75,7 @@ pub(crate) fn observed_generation(_: &mut SchemaGenerator) -> Schema {
         "type": "integer",
         "format": "int64",
         "minimum": NEVER_OBSERVED,
-        "maximum": MAXIMUM_GENERATION,
+        "maximum": MAX_GENERATION,
     })
 }
 
@@ -81,4 +85,4 @@ pub(crate) fn date_time(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Largest generation that a JSON number can represent exactly.
-const MAXIMUM_GENERATION: i64 = (1 << 53) - 1;
+const MAX_GENERATION: i64 = (1 << 53) - 1;

@@ -273,7 +273,7 @@ pub enum LogLevel {
 impl LogLevel {
     /// Returns the level as a log filter directive.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
             Self::Warn => "warn",
@@ -281,5 +281,11 @@ impl LogLevel {
             Self::Debug => "debug",
             Self::Trace => "trace",
         }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `as_str`")]
+    pub const fn word(self) -> &'static str {
+        self.as_str()
     }
 }

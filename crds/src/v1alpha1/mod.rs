@@ -13,7 +13,7 @@ mod migration;
 mod pod_flow;
 mod security_association;
 
-pub use condition::{LONGEST_MESSAGE, NEVER_OBSERVED};
+pub use condition::{MAX_CONDITION_MESSAGE_LEN, NEVER_OBSERVED};
 pub use exposure::*;
 pub use field::{Cidr, GroupRef, LogLevel, Ordinal, PortRange, Resources, SecretRef, StringMap};
 pub use group::*;

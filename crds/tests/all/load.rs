@@ -28,7 +28,7 @@ spec:
       destination: 10.0.0.0/8
 ";
 
-fn messages(text: &str) -> Vec<String> {
+fn load_errors(text: &str) -> Vec<String> {
     load("vpn.yaml", text)
         .expect_err("the file should be invalid")
         .0
@@ -38,7 +38,7 @@ fn messages(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn documents_come_out_with_their_defaults() {
+fn applies_defaults() {
     let manifests = load(
         "vpn.yaml",
         &format!("# a comment\n---\n{GROUP}---\n{ASSOCIATION}---\n"),
@@ -66,7 +66,7 @@ fn documents_come_out_with_their_defaults() {
 }
 
 #[test]
-fn what_has_no_value_is_not_there_and_integers_may_have_a_point() {
+fn treats_null_as_absent_and_whole_floats_as_integers() {
     let more =
         "  description:\n  direction: null\n  traffic: ~\n  rekey: { kekLifetimeSeconds: 3.6e3 }\n";
     let text = GROUP.replace("groupID: 1", "groupID: 1.0") + more;
@@ -75,17 +75,17 @@ fn what_has_no_value_is_not_there_and_integers_may_have_a_point() {
     let plain = GROUP.to_owned() + "  rekey: { kekLifetimeSeconds: 3600 }\n";
     let plain = load("vpn.yaml", &plain).expect("a valid file");
     assert_eq!(found.groups[0].spec, plain.groups[0].spec);
-    let missing = messages(&GROUP.replace("groupID: 1", "groupID:"));
+    let missing = load_errors(&GROUP.replace("groupID: 1", "groupID:"));
     assert!(missing[0].contains("groupID: is required"), "{missing:?}");
-    for (wrong, words) in [("1.5", "not a number"), ("0100", "octal")] {
-        let found = messages(&GROUP.replace("groupID: 1", &format!("groupID: {wrong}")));
+    for (invalid, expected) in [("1.5", "not a number"), ("0100", "octal")] {
+        let found = load_errors(&GROUP.replace("groupID: 1", &format!("groupID: {invalid}")));
         assert!(found[0].contains("must be an integer"), "{found:?}");
-        assert!(found[0].contains(words), "{found:?}");
+        assert!(found[0].contains(expected), "{found:?}");
     }
 }
 
 #[test]
-fn a_default_is_the_same_in_the_schema_and_in_the_type() {
+fn schema_and_serde_defaults_agree() {
     let manifests = load("vpn.yaml", &format!("{GROUP}---\n{ASSOCIATION}")).expect("a valid file");
     let typed = serde_json::from_value(crate::support::group()).expect("a group");
     assert_eq!(
@@ -102,14 +102,14 @@ fn a_default_is_the_same_in_the_schema_and_in_the_type() {
 }
 
 #[test]
-fn malformed_yaml_is_told_with_its_line() {
-    let found = messages("apiVersion: getvpn.dev/v1alpha1\nkind: [GetVpnGroup\nmetadata: {}\n");
+fn reports_line_of_malformed_yaml() {
+    let found = load_errors("apiVersion: getvpn.dev/v1alpha1\nkind: [GetVpnGroup\nmetadata: {}\n");
     assert_eq!(found.len(), 1);
     assert!(found[0].starts_with("vpn.yaml:"), "{found:?}");
     assert!(found[0].contains("malformed YAML"), "{found:?}");
-    let copied = messages(&GROUP.replace("kind: ", "kind:\u{a0}"));
+    let copied = load_errors(&GROUP.replace("kind: ", "kind:\u{a0}"));
     assert!(copied[0].contains("non-breaking space"), "{copied:?}");
-    let twice = messages(&GROUP.replace("  groupID: 1\n", "  groupID: 1\n  groupID: 2\n"));
+    let twice = load_errors(&GROUP.replace("  groupID: 1\n", "  groupID: 1\n  groupID: 2\n"));
     assert!(
         twice[0].starts_with("vpn.yaml:7: malformed YAML"),
         "{twice:?}"
@@ -118,39 +118,39 @@ fn malformed_yaml_is_told_with_its_line() {
 
 #[test]
 fn a_file_may_have_ten_thousand_documents() {
-    let documents = |count: usize| messages(&"--- 1\n".repeat(count)).pop();
+    let documents = |count: usize| load_errors(&"--- 1\n".repeat(count)).pop();
     assert!(documents(10_000).is_some_and(|it| it.contains("document 10000: must be an object")));
-    let refused = documents(10_001).expect("an error");
+    let error = documents(10_001).expect("an error");
     assert!(
-        refused.ends_with(": has more than 10000 documents; split the file"),
-        "{refused}"
+        error.ends_with(": has more than 10000 documents; split the file"),
+        "{error}"
     );
     // The document limit is checked before parsing, so the syntax errors are not reported.
     let malformed = format!("kind: [\n{}", "---\nkind: [\n".repeat(10_000));
-    let refused = messages(&malformed).pop().expect("an error");
+    let error = load_errors(&malformed).pop().expect("an error");
     assert!(
-        refused.starts_with("vpn.yaml:20000: has more than 10000"),
-        "{refused}"
+        error.starts_with("vpn.yaml:20000: has more than 10000"),
+        "{error}"
     );
 }
 
 #[test]
-fn an_unknown_field_is_told_with_the_one_that_was_meant() {
+fn suggests_similar_name_for_unknown_field() {
     assert_eq!(
-        messages(&GROUP.replace("groupID: 1", "groupId: 1")),
+        load_errors(&GROUP.replace("groupID: 1", "groupId: 1")),
         [
             "vpn.yaml:5: document 1 (GetVpnGroup voice): spec.groupID: is required",
             "vpn.yaml:6: document 1 (GetVpnGroup voice): spec.groupId: unknown field; did you mean `groupID`?",
         ]
     );
     assert_eq!(
-        messages(&GROUP.replace("  name: voice", "  name: voice\n  label: {}")),
+        load_errors(&GROUP.replace("  name: voice", "  name: voice\n  label: {}")),
         [
             "vpn.yaml:5: document 1 (GetVpnGroup voice): metadata.label: unknown field; did you mean `labels`?"
         ]
     );
     assert_eq!(
-        messages(&ASSOCIATION.replace(
+        load_errors(&ASSOCIATION.replace(
             "      action: Permit",
             "      action: Permit\n      colour: red"
         )),
@@ -159,28 +159,28 @@ fn an_unknown_field_is_told_with_the_one_that_was_meant() {
 }
 
 #[test]
-fn an_unknown_kind_or_version_is_told_with_what_there_is() {
+fn lists_supported_values_for_unknown_kind_or_version() {
     assert_eq!(
-        messages(&GROUP.replace("kind: GetVpnGroup", "kind: Secret")),
+        load_errors(&GROUP.replace("kind: GetVpnGroup", "kind: Secret")),
         [
             "vpn.yaml:2: document 1 (Secret voice): kind: 'Secret' is not supported; must be one of 'GetVpnGroup', 'SecurityAssociation', 'GroupMember'"
         ]
     );
     assert_eq!(
-        messages(&GROUP.replace("v1alpha1", "v1")),
+        load_errors(&GROUP.replace("v1alpha1", "v1")),
         [
             "vpn.yaml:1: document 1 (GetVpnGroup voice): apiVersion: 'getvpn.dev/v1' is not supported; must be 'getvpn.dev/v1alpha1'"
         ]
     );
     assert_eq!(
-        messages("kind: GetVpnGroup\n"),
+        load_errors("kind: GetVpnGroup\n"),
         ["vpn.yaml:1: document 1 (GetVpnGroup): apiVersion: is required"]
     );
 }
 
 #[test]
-fn types_ranges_and_lists_are_checked_before_meaning() {
-    for (from, to, says) in [
+fn checks_types_ranges_and_lists_before_cel_rules() {
+    for (from, to, expected) in [
         (
             "groupID: 1",
             "groupID: \"1\"",
@@ -222,14 +222,14 @@ fn types_ranges_and_lists_are_checked_before_meaning() {
             "vpn.yaml:3: document 1 (GetVpnGroup): metadata.name: is required",
         ),
     ] {
-        assert_eq!(messages(&GROUP.replace(from, to)), [says]);
+        assert_eq!(load_errors(&GROUP.replace(from, to)), [expected]);
     }
 }
 
 #[test]
-fn a_broken_rule_is_told_with_its_line() {
+fn reports_line_of_cel_violation() {
     assert_eq!(
-        messages(&format!(
+        load_errors(&format!(
             "{GROUP}---\n{}",
             ASSOCIATION.replace("source: 10.0.0.0/8", "source: 10.0.0.1/8")
         )),
@@ -238,7 +238,7 @@ fn a_broken_rule_is_told_with_its_line() {
         ]
     );
     assert_eq!(
-        messages(&GROUP.replace("  keyServers: {}\n", "")),
+        load_errors(&GROUP.replace("  keyServers: {}\n", "")),
         [
             "vpn.yaml:5: document 1 (GetVpnGroup voice): spec: exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set"
         ]
@@ -246,8 +246,8 @@ fn a_broken_rule_is_told_with_its_line() {
 }
 
 #[test]
-fn mistakes_of_all_documents_are_told_at_once() {
-    let found = messages(&format!(
+fn reports_errors_from_all_documents() {
+    let found = load_errors(&format!(
         "{}---\n{}",
         GROUP.replace("groupID: 1", "groupID: -1"),
         ASSOCIATION.replace("order: 100", "order: 0")
@@ -261,7 +261,7 @@ fn mistakes_of_all_documents_are_told_at_once() {
 
 /// `kubectl get -o yaml` prints multiple objects as a `List`.
 #[test]
-fn the_items_of_a_list_are_taken_like_documents() {
+fn loads_list_items_as_documents() {
     let item = |text: &str| format!("- {}\n", text.trim_end().replace('\n', "\n  "));
     let list = |group: &str| {
         let items = [item(group), item(ASSOCIATION)].concat();
@@ -274,7 +274,7 @@ fn the_items_of_a_list_are_taken_like_documents() {
     );
     assert_eq!(objects, (1, 1));
     assert_eq!(
-        messages(&list(&GROUP.replace("groupID: 1", "groupId: 1"))),
+        load_errors(&list(&GROUP.replace("groupID: 1", "groupId: 1"))),
         [
             "vpn.yaml:7: document 1 (GetVpnGroup voice): items[0].spec.groupID: is required",
             "vpn.yaml:8: document 1 (GetVpnGroup voice): items[0].spec.groupId: unknown field; did you mean `groupID`?",
@@ -283,23 +283,23 @@ fn the_items_of_a_list_are_taken_like_documents() {
 }
 
 #[test]
-fn the_same_object_twice_and_an_empty_file_are_refused() {
+fn rejects_duplicate_objects_and_empty_files() {
     assert_eq!(
-        messages(&format!("{GROUP}---\n{GROUP}")),
+        load_errors(&format!("{GROUP}---\n{GROUP}")),
         [
             "vpn.yaml:12: document 2 (GetVpnGroup voice): metadata.name: document 1 has the same kind and name"
         ]
     );
     for empty in ["", "# nothing\n", "---\n---\n"] {
         assert_eq!(
-            messages(empty),
+            load_errors(empty),
             [
                 "vpn.yaml: contains no document; must contain at least one 'GetVpnGroup', 'SecurityAssociation', 'GroupMember'"
             ]
         );
     }
     assert_eq!(
-        messages("- a\n- b\n"),
+        load_errors("- a\n- b\n"),
         [
             "vpn.yaml:1: document 1: must be an object with `apiVersion`, `kind`, `metadata` and `spec`"
         ]

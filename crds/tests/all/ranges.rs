@@ -1,12 +1,12 @@
 //! Tests of value ranges and defaults, and that every policy page of a legacy management UI maps to
 //! a CRD field.
 
-use crate::support::{group, member, security_association, with};
+use crate::support::{group, member, security_association, with_field};
 use crds::Kind;
 use serde_json::{Value, json};
 
 /// Validates a new object and returns the error messages.
-fn create(object: &Value) -> Vec<String> {
+fn validate(object: &Value) -> Vec<String> {
     let kind = Kind::from_name(object["kind"].as_str().expect("a kind")).expect("our kind");
     let violations = crds::check::create(kind, object).err();
     let violations = violations.into_iter().flatten();
@@ -14,38 +14,39 @@ fn create(object: &Value) -> Vec<String> {
 }
 
 /// Returns the validation errors of a group that has `value` at `pointer`.
-fn group_with(pointer: &str, value: i64) -> Vec<String> {
+fn validate_group_with(pointer: &str, value: i64) -> Vec<String> {
     let parent = pointer.rsplit_once('/').expect("a pointer").0;
     let mut object = group();
     if parent == "/spec/registration" {
-        object = with(&object, parent, json!({}));
+        object = with_field(&object, parent, json!({}));
     }
     if parent == "/spec/keyServers/deadPeerDetection" {
-        object = with(&object, parent, json!({}));
+        object = with_field(&object, parent, json!({}));
     }
-    create(&with(&object, pointer, json!(value)))
+    validate(&with_field(&object, pointer, json!(value)))
 }
 
-fn assert_range(pointer: &str, accepted: &[i64], refused: &[i64]) {
+fn assert_range(pointer: &str, accepted: &[i64], rejected: &[i64]) {
     let field = pointer.trim_start_matches('/').replace('/', ".");
     for value in accepted {
         assert_eq!(
-            group_with(pointer, *value),
+            validate_group_with(pointer, *value),
             Vec::<String>::new(),
             "{field} {value}"
         );
     }
-    for value in refused {
-        let says = group_with(pointer, *value);
+    for value in rejected {
+        let errors = validate_group_with(pointer, *value);
         assert!(
-            says.iter()
-                .any(|words| words.starts_with(&format!("{field}: "))),
-            "{field} {value}: {says:?}"
+            errors
+                .iter()
+                .any(|message| message.starts_with(&format!("{field}: "))),
+            "{field} {value}: {errors:?}"
         );
     }
 }
 
-fn default_of(pointer: &str) -> Value {
+fn schema_default(pointer: &str) -> Value {
     let mut schema = Kind::GetVpnGroup.schema();
     for part in pointer.trim_start_matches('/').split('/') {
         schema = &schema["properties"][part];
@@ -55,22 +56,22 @@ fn default_of(pointer: &str) -> Value {
 
 // GET VPN rows 125, 127, 128, 130
 #[test]
-fn what_nobody_set_is_read_with_its_default() {
+fn unset_fields_get_defaults() {
     let read = |object: &Value, pointer: &str| {
         let kind = Kind::from_name(object["kind"].as_str().expect("a kind")).expect("our kind");
         let stored = crds::check::with_defaults(kind, object);
         stored.pointer(pointer).cloned()
     };
-    let of_group = read(&group(), "/spec/traffic").expect("lifetimes");
-    assert_eq!(of_group["lifetimeSeconds"], 3_600);
-    assert_eq!(of_group["lifetimeKilobytes"], 4_608_000);
-    let own = security_association();
+    let traffic = read(&group(), "/spec/traffic").expect("lifetimes");
+    assert_eq!(traffic["lifetimeSeconds"], 3_600);
+    assert_eq!(traffic["lifetimeKilobytes"], 4_608_000);
+    let association = security_association();
     assert_eq!(
-        read(&own, "/spec/transform"),
+        read(&association, "/spec/transform"),
         Some(json!({ "encryption": "AES256GCM", "encapsulation": "UDP" }))
     );
     assert_eq!(
-        read(&own, "/spec/antiReplay"),
+        read(&association, "/spec/antiReplay"),
         Some(json!({ "mode": "TimeBased" }))
     );
 }
@@ -79,7 +80,7 @@ fn what_nobody_set_is_read_with_its_default() {
 #[test]
 fn priorities_are_from_1_to_100() {
     let priorities = |priority: i64| {
-        create(&with(
+        validate(&with_field(
             &group(),
             "/spec/keyServers/priorities",
             json!([{ "ordinal": 0, "priority": priority }]),
@@ -88,11 +89,11 @@ fn priorities_are_from_1_to_100() {
     for accepted in [1, 100] {
         assert_eq!(priorities(accepted), Vec::<String>::new());
     }
-    for refused in [0, 101] {
-        let says = priorities(refused);
+    for rejected in [0, 101] {
+        let errors = priorities(rejected);
         assert!(
-            says[0].starts_with("spec.keyServers.priorities[0].priority: "),
-            "{says:?}"
+            errors[0].starts_with("spec.keyServers.priorities[0].priority: "),
+            "{errors:?}"
         );
     }
 }
@@ -110,17 +111,17 @@ fn lifetimes_of_the_registration_exchange_have_their_range_and_defaults() {
         &[86_401],
     );
     assert_eq!(
-        default_of("/spec/registration/keyServerLifetimeSeconds"),
+        schema_default("/spec/registration/keyServerLifetimeSeconds"),
         json!(86_400)
     );
 }
 
 // GET VPN row 218
 #[test]
-fn the_pause_before_a_question_is_repeated_has_its_range_and_default() {
+fn dead_peer_detection_periods_have_ranges_and_default() {
     let pointer = "/spec/keyServers/deadPeerDetection/retryPeriodSeconds";
     assert_range(pointer, &[2, 60], &[1, 61]);
-    assert_eq!(default_of(pointer), json!(2));
+    assert_eq!(schema_default(pointer), json!(2));
     assert_range(
         "/spec/keyServers/deadPeerDetection/periodSeconds",
         &[10, 3_600],
@@ -139,7 +140,7 @@ fn a_group_has_one_to_eight_key_servers() {
 
 // GET VPN row 20
 #[test]
-fn every_page_of_a_policy_has_its_fields() {
+fn every_legacy_policy_page_maps_to_a_field() {
     let pages = [
         (
             "global settings",
@@ -183,7 +184,7 @@ fn every_page_of_a_policy_has_its_fields() {
 
 // GET VPN row 146
 #[test]
-fn the_list_of_members_has_the_columns_of_the_table() {
+fn group_member_has_interface_and_bypass_columns() {
     let manifest = crds::manifest(Kind::GroupMember);
     let columns: Vec<(String, String)> =
         manifest["spec"]["versions"][0]["additionalPrinterColumns"]
@@ -209,44 +210,48 @@ fn the_list_of_members_has_the_columns_of_the_table() {
 }
 
 #[test]
-fn an_association_needs_its_rules() {
-    let says = create(&with(&security_association(), "/spec/rules", Value::Null));
-    assert_eq!(says, ["spec.rules: is required"]);
+fn security_association_requires_rules() {
+    let errors = validate(&with_field(
+        &security_association(),
+        "/spec/rules",
+        Value::Null,
+    ));
+    assert_eq!(errors, ["spec.rules: is required"]);
 }
 
 // GET VPN row 16
 #[test]
-fn a_routing_instance_or_second_network_of_a_member_is_refused_by_name() {
+fn rejects_vrf_and_secondary_network_as_unknown_fields() {
     for field in ["vrf", "vrfName", "secondaryNetwork"] {
         let pointer = format!("/spec/{field}");
-        let says = create(&with(&member(), &pointer, json!("branch")));
-        assert_eq!(says.len(), 1, "{says:?}");
+        let errors = validate(&with_field(&member(), &pointer, json!("branch")));
+        assert_eq!(errors.len(), 1, "{errors:?}");
         assert!(
-            says[0].starts_with(&format!("spec.{field}: unknown field")),
-            "{says:?}"
+            errors[0].starts_with(&format!("spec.{field}: unknown field")),
+            "{errors:?}"
         );
     }
 }
 
 // GET VPN row 73
 #[test]
-fn a_question_to_members_whether_they_are_there_is_refused_by_name() {
+fn rejects_member_keepalive_as_unknown_field() {
     let fields = ["keepalive", "deadPeerDetection", "memberKeepaliveSeconds"];
     for object in [group(), member()] {
         for field in fields {
-            let says = create(&with(&object, &format!("/spec/{field}"), json!({})));
-            assert_eq!(says.len(), 1, "{says:?}");
-            let wanted = format!("spec.{field}: unknown field");
-            assert!(says[0].starts_with(&wanted), "{says:?}");
+            let errors = validate(&with_field(&object, &format!("/spec/{field}"), json!({})));
+            assert_eq!(errors.len(), 1, "{errors:?}");
+            let expected = format!("spec.{field}: unknown field");
+            assert!(errors[0].starts_with(&expected), "{errors:?}");
         }
     }
-    let says = create(&with(
+    let errors = validate(&with_field(
         &group(),
         "/spec/registration",
         json!({ "keepaliveSeconds": 10 }),
     ));
     assert!(
-        says[0].starts_with("spec.registration.keepaliveSeconds: unknown field"),
-        "{says:?}"
+        errors[0].starts_with("spec.registration.keepaliveSeconds: unknown field"),
+        "{errors:?}"
     );
 }

@@ -4,7 +4,7 @@ use crds::{Kind, generate, manifest};
 use serde_json::Value;
 
 /// Calls `visit` for every node of every schema with its path.
-fn every_node(mut visit: impl FnMut(&str, &Value)) {
+fn for_each_node(mut visit: impl FnMut(&str, &Value)) {
     for kind in Kind::ALL {
         let schema = kind.schema();
         for part in ["spec", "status"] {
@@ -30,31 +30,31 @@ fn walk(node: &Value, path: &str, visit: &mut impl FnMut(&str, &Value)) {
     }
 }
 
-fn no_node(complaint: &str, wrong: impl Fn(&str, &Value) -> bool) {
+fn assert_no_node(message: &str, is_invalid: impl Fn(&str, &Value) -> bool) {
     let mut found = Vec::new();
-    every_node(|path, node| {
-        if wrong(path, node) {
+    for_each_node(|path, node| {
+        if is_invalid(path, node) {
             found.push(path.to_owned());
         }
     });
-    assert!(found.is_empty(), "{complaint}: {found:#?}");
+    assert!(found.is_empty(), "{message}: {found:#?}");
 }
 
-fn is(node: &Value, kind: &str) -> bool {
+fn has_type(node: &Value, kind: &str) -> bool {
     node["type"] == kind
 }
 
 #[test]
 fn every_node_has_one_known_type() {
-    no_node("without a known type", |_, node| {
+    assert_no_node("without a known type", |_, node| {
         !["object", "array", "string", "integer"]
             .iter()
-            .any(|kind| is(node, kind))
+            .any(|kind| has_type(node, kind))
     });
 }
 
 #[test]
-fn nothing_is_used_that_the_offline_check_does_not_know() {
+fn schemas_use_only_keywords_supported_offline() {
     const KNOWN: [&str; 20] = [
         "additionalProperties",
         "default",
@@ -77,7 +77,7 @@ fn nothing_is_used_that_the_offline_check_does_not_know() {
         "x-kubernetes-map-type",
         "x-kubernetes-validations",
     ];
-    no_node("with an unknown keyword", |_, node| {
+    assert_no_node("with an unknown keyword", |_, node| {
         node.as_object()
             .into_iter()
             .flatten()
@@ -87,8 +87,8 @@ fn nothing_is_used_that_the_offline_check_does_not_know() {
 
 #[test]
 fn every_string_is_bounded() {
-    no_node("an unbounded string", |_, node| {
-        is(node, "string")
+    assert_no_node("an unbounded string", |_, node| {
+        has_type(node, "string")
             && node["maxLength"].is_null()
             && node["enum"].is_null()
             && node["format"] != "date-time"
@@ -96,17 +96,17 @@ fn every_string_is_bounded() {
 }
 
 #[test]
-fn every_list_is_bounded_and_says_how_it_is_merged() {
-    no_node("an unbounded list", |_, node| {
-        is(node, "array") && node["maxItems"].is_null()
+fn every_list_is_bounded_and_has_a_merge_strategy() {
+    assert_no_node("an unbounded list", |_, node| {
+        has_type(node, "array") && node["maxItems"].is_null()
     });
-    no_node("a list without a type", |_, node| {
-        is(node, "array")
+    assert_no_node("a list without a type", |_, node| {
+        has_type(node, "array")
             && !["atomic", "set", "map"]
                 .iter()
                 .any(|kind| node["x-kubernetes-list-type"] == *kind)
     });
-    no_node("a keyed list without keys that are required", |_, node| {
+    assert_no_node("a keyed list without keys that are required", |_, node| {
         node["x-kubernetes-list-type"] == "map"
             && node["x-kubernetes-list-map-keys"]
                 .as_array()
@@ -123,21 +123,21 @@ fn every_list_is_bounded_and_says_how_it_is_merged() {
 
 #[test]
 fn every_map_is_bounded() {
-    no_node("an unbounded map", |_, node| {
+    assert_no_node("an unbounded map", |_, node| {
         node["additionalProperties"].is_object() && node["maxProperties"].is_null()
     });
 }
 
 #[test]
-fn every_number_is_an_integer_bounded_on_both_sides_by_integers() {
-    no_node("an unbounded number", |_, node| {
-        is(node, "integer") && !(node["minimum"].is_i64() && node["maximum"].is_i64())
+fn every_integer_has_minimum_and_maximum() {
+    assert_no_node("an unbounded number", |_, node| {
+        has_type(node, "integer") && !(node["minimum"].is_i64() && node["maximum"].is_i64())
     });
 }
 
 #[test]
 fn every_field_is_documented() {
-    no_node("without a description", |path, node| {
+    assert_no_node("without a description", |path, node| {
         !path.ends_with("[]")
             && !path.ends_with("{}")
             && node["description"]
@@ -147,15 +147,15 @@ fn every_field_is_documented() {
 }
 
 #[test]
-fn every_default_of_an_object_is_written_out() {
-    no_node("an empty object as default", |_, node| {
+fn object_defaults_include_nested_defaults() {
+    assert_no_node("an empty object as default", |_, node| {
         node["default"]
             .as_object()
             .is_some_and(serde_json::Map::is_empty)
     });
     // An object's default must include the defaults of its fields, because not every tool applies
     // defaults recursively.
-    every_node(|path, node| {
+    for_each_node(|path, node| {
         if let Some(default) = node["default"]
             .as_object()
             .filter(|_| !path.ends_with(".status"))
@@ -176,7 +176,7 @@ fn every_default_of_an_object_is_written_out() {
 #[test]
 fn names_are_camel_case_with_acronyms_in_one_case() {
     const ACRONYMS: [&str; 4] = ["Id", "Ip", "Mtu", "Dns"];
-    no_node("a misspelt name", |path, node| {
+    assert_no_node("a misspelt name", |path, node| {
         node["properties"]
             .as_object()
             .into_iter()
@@ -201,8 +201,8 @@ fn names_are_camel_case_with_acronyms_in_one_case() {
 }
 
 #[test]
-fn there_is_no_boolean_and_no_unknown_field_is_kept() {
-    no_node("a boolean", |_, node| is(node, "boolean"));
+fn schemas_have_no_booleans_and_prune_unknown_fields() {
+    assert_no_node("a boolean", |_, node| has_type(node, "boolean"));
     for (name, yaml) in generate() {
         assert!(!yaml.contains("preserve-unknown-fields"), "{name}");
         assert!(!yaml.contains("nullable"), "{name}");
@@ -210,7 +210,7 @@ fn there_is_no_boolean_and_no_unknown_field_is_kept() {
 }
 
 #[test]
-fn every_rule_has_words_and_points_at_a_field_there_is() {
+fn every_cel_rule_has_a_message_and_a_valid_field_path() {
     let mut rules = 0;
     for kind in Kind::ALL {
         walk(kind.schema(), kind.name(), &mut |path, node| {
@@ -254,14 +254,14 @@ fn every_status_starts_as_not_observed() {
 }
 
 #[test]
-fn every_manifest_is_small_enough_for_every_way_of_applying_it() {
+fn every_crd_is_under_200_kb() {
     for (name, yaml) in generate() {
         assert!(yaml.len() < 200_000, "{name} has {} bytes", yaml.len());
     }
 }
 
 #[test]
-fn names_columns_and_subresources_are_those_users_expect() {
+fn crds_have_expected_names_columns_and_subresources() {
     let names = |kind| {
         let manifest = manifest(kind);
         let names = &manifest["spec"]["names"];

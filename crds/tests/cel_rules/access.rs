@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{group, with};
+use crate::support::{group, with_field};
 use crate::{case, run};
 
 // GET VPN rows 44, 45
 #[test]
-fn authentication_identity_and_authorization_of_a_group_fit_together() {
+fn authentication_identity_and_authorization_must_be_consistent() {
     let base = group();
     let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     let certificate = |source: Value| json!({ "mode": "Certificate", "certificate": source });
@@ -44,7 +44,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "hostnames require Hostname identity",
-            &with(&base, "/spec/authentication", psk.clone()),
+            &with_field(&base, "/spec/authentication", psk.clone()),
             &[
                 (
                     "/spec/authorization",
@@ -60,7 +60,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "PSK authorization requires PSK authentication",
-            &with(
+            &with_field(
                 &base,
                 "/spec/authorization",
                 json!({ "mode": "PreSharedKey", "addresses": ["10.0.0.0/8"] }),
@@ -73,7 +73,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "GDOI rejects the default authentication",
-            &with(
+            &with_field(
                 &base,
                 "/spec/registration",
                 json!({ "gdoi": { "mode": "Allowed" } }),
@@ -86,7 +86,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "GDOI certificates must come from a Secret",
-            &with(
+            &with_field(
                 &base,
                 "/spec/registration",
                 json!({ "gdoi": { "mode": "Only" } }),
@@ -102,7 +102,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "certificate authorization requires certificate authentication",
-            &with(&base, "/spec/identity", json!("DistinguishedName")),
+            &with_field(&base, "/spec/identity", json!("DistinguishedName")),
             &[(
                 "/spec/authorization",
                 json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
@@ -120,7 +120,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "certificate authorization rejects Address identity",
-            &with(
+            &with_field(
                 &base,
                 "/spec/authorization",
                 json!({ "mode": "Certificate", "subjects": ["CN=*"] }),
@@ -193,7 +193,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "certificate authorization requires subjects",
-            &with(&base, "/spec/identity", json!("DistinguishedName")),
+            &with_field(&base, "/spec/identity", json!("DistinguishedName")),
             &[(
                 "/spec/authorization",
                 json!({ "mode": "Certificate", "subjects": ["CN=*,O=Example"] }),
@@ -205,7 +205,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
         ),
         case(
             "PSK authorization requires addresses or hostnames",
-            &with(&base, "/spec/authentication", psk.clone()),
+            &with_field(&base, "/spec/authentication", psk.clone()),
             &[(
                 "/spec/authorization",
                 json!({ "mode": "PreSharedKey", "addresses": ["10.0.0.0/8"] }),
@@ -220,8 +220,8 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
 
 // GET VPN row 230
 #[test]
-fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
-    let right = [
+fn certificate_setup_error_identifies_the_invalid_field() {
+    let valid = [
         (
             "/spec/authentication",
             json!({ "mode": "Certificate", "certificate": { "issuer": "Secret", "secretRef": { "name": "tls" } } }),
@@ -233,7 +233,7 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
         ),
     ];
     let changed = |pointer: &'static str, value: Value| {
-        let mut changes = right.to_vec();
+        let mut changes = valid.to_vec();
         changes.push((pointer, value));
         changes
     };
@@ -242,7 +242,7 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
         case(
             "certificates in IKE",
             &group(),
-            &right,
+            &valid,
             &changed("/spec/authentication", psk),
             &[
                 "spec.authorization.mode: `authorization.mode` must be 'Disabled' or equal to `authentication.mode`",
@@ -251,7 +251,7 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
         case(
             "certificate source",
             &group(),
-            &right,
+            &valid,
             &changed("/spec/authentication/certificate/secretRef", Value::Null),
             &[
                 "spec.authentication.certificate.secretRef: `secretRef` must be set when `issuer` is 'Secret' and may not be set otherwise",
@@ -262,7 +262,7 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
         case(
             "a distinguished name as identity",
             &group(),
-            &right,
+            &valid,
             &changed("/spec/identity", json!("Hostname")),
             &[
                 "spec.identity: `identity` must be 'DistinguishedName' when `authorization.mode` is 'Certificate'",
@@ -280,8 +280,8 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
     run(vec![
         case(
             "migration excludes GDOI",
-            &with(
-                &with(&group(), "/spec/authentication", psk.clone()),
+            &with_field(
+                &with_field(&group(), "/spec/authentication", psk.clone()),
                 "/spec/migration",
                 json!({}),
             ),
@@ -299,7 +299,7 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
         ),
         case(
             "other namespaces require internal certificates",
-            &with(&group(), "/spec/authentication", psk),
+            &with_field(&group(), "/spec/authentication", psk),
             &[allowed(json!({ "from": "Same" }))],
             &[allowed(json!({ "from": "All" }))],
             &[

@@ -3,48 +3,48 @@
 use crds::{Kind, check};
 use serde_json::json;
 
-use crate::support::{create, group, with};
+use crate::support::{group, validate_create, with_field};
 use crate::{case, run, run_update};
 
 #[test]
-fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink() {
+fn group_id_and_storage_class_are_immutable_and_volumes_cannot_shrink() {
     let old = group();
-    let described = with(&old, "/spec/description", json!("another"));
+    let described = with_field(&old, "/spec/description", json!("another"));
     run_update(
         "groupID is immutable",
         &old,
         &described,
-        &with(&old, "/spec/groupID", json!(2)),
+        &with_field(&old, "/spec/groupID", json!(2)),
         &["spec.groupID: is immutable"],
     );
     run_update(
         "volumes cannot shrink",
         &old,
-        &with(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" })),
-        &with(&old, "/spec/keyServers/storage", json!({ "size": "512Mi" })),
+        &with_field(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" })),
+        &with_field(&old, "/spec/keyServers/storage", json!({ "size": "512Mi" })),
         &["spec.keyServers.storage.size: may not be decreased; volumes cannot shrink"],
     );
-    let rejected = json!({ "conditions": [{
+    let rejected_status = json!({ "conditions": [{
         "type": "Stalled", "status": "True", "reason": "StorageRejected", "message": "it does not grow",
         "lastTransitionTime": "2030-01-01T00:00:00Z",
     }] });
-    let wanted = with(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" }));
-    let stalled = with(&wanted, "/status", rejected);
-    let back = with(
+    let expanded = with_field(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" }));
+    let stalled = with_field(&expanded, "/status", rejected_status);
+    let reverted = with_field(
         &stalled,
         "/spec/keyServers/storage",
         json!({ "size": "1Gi" }),
     );
-    let judged = check::update(Kind::GetVpnGroup, &back, &stalled);
-    assert!(judged.is_ok(), "{judged:?}");
-    let classed = with(
+    let result = check::update(Kind::GetVpnGroup, &reverted, &stalled);
+    assert!(result.is_ok(), "{result:?}");
+    let with_class = with_field(
         &old,
         "/spec/keyServers/storage",
         json!({ "className": "fast" }),
     );
-    for refused in [
+    for invalid in [
         &old,
-        &with(
+        &with_field(
             &old,
             "/spec/keyServers/storage",
             json!({ "className": "slow" }),
@@ -52,9 +52,9 @@ fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink(
     ] {
         run_update(
             "storage class cannot be changed or removed",
-            &classed,
-            &classed,
-            refused,
+            &with_class,
+            &with_class,
+            invalid,
             &["spec.keyServers.storage.className: `className` is immutable"],
         );
     }
@@ -62,14 +62,14 @@ fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink(
         "storage class cannot be added",
         &old,
         &old,
-        &classed,
+        &with_class,
         &["spec.keyServers.storage.className: `className` is immutable"],
     );
 }
 
 // GET VPN row 87
 #[test]
-fn rekeys_and_lifetimes_of_a_group_fit_together() {
+fn rekey_and_lifetime_settings_must_be_consistent() {
     let base = group();
     let multicast = json!({ "address": "232.1.1.1" });
     run(vec![
@@ -180,15 +180,15 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
 fn multicast_rekeys_go_to_a_routable_multicast_address() {
     let rekey =
         |address: &str| json!({ "transport": "Multicast", "multicast": { "address": address } });
-    let says = "spec.rekey.multicast.address: must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8";
+    let expected = "spec.rekey.multicast.address: must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8";
     for accepted in ["224.0.1.0", "239.255.255.255", "ff3e::1234"] {
         assert_eq!(
-            create(&with(&group(), "/spec/rekey", rekey(accepted))),
+            validate_create(&with_field(&group(), "/spec/rekey", rekey(accepted))),
             Vec::<String>::new(),
             "should accept {accepted}"
         );
     }
-    for refused in [
+    for rejected in [
         "224.0.0.5",
         "10.0.0.1",
         "240.0.0.1",
@@ -197,9 +197,9 @@ fn multicast_rekeys_go_to_a_routable_multicast_address() {
         "232.1.1.0/24",
     ] {
         assert_eq!(
-            create(&with(&group(), "/spec/rekey", rekey(refused))),
-            [says],
-            "should reject {refused}"
+            validate_create(&with_field(&group(), "/spec/rekey", rekey(rejected))),
+            [expected],
+            "should reject {rejected}"
         );
     }
 }

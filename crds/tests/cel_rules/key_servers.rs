@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{group, with};
+use crate::support::{group, with_field};
 use crate::{case, run, run_update};
 
 #[test]
-fn key_servers_of_a_group_fit_together() {
+fn key_server_settings_must_be_consistent() {
     let base = group();
     let shared = json!({ "groupRef": { "name": "data" } });
     let registration = |server, member| json!({ "keyServerLifetimeSeconds": server, "memberLifetimeSeconds": member });
@@ -22,7 +22,7 @@ fn key_servers_of_a_group_fit_together() {
         ),
         case(
             "minimum member IKE SA lifetime with one replica",
-            &with(&base, "/spec/keyServers/replicas", json!(1)),
+            &with_field(&base, "/spec/keyServers/replicas", json!(1)),
             &[("/spec/registration", registration(600, 601))],
             &[("/spec/registration", registration(600, 59))],
             &[
@@ -31,7 +31,7 @@ fn key_servers_of_a_group_fit_together() {
         ),
         case(
             "minimum key server IKE SA lifetime with one replica",
-            &with(&base, "/spec/keyServers/replicas", json!(1)),
+            &with_field(&base, "/spec/keyServers/replicas", json!(1)),
             &[("/spec/registration", registration(60, 60))],
             &[("/spec/registration", registration(59, 60))],
             &[
@@ -64,7 +64,7 @@ fn key_servers_of_a_group_fit_together() {
         ),
         case(
             "keyServers and keyServersFrom are exclusive",
-            &with(
+            &with_field(
                 &base,
                 "/spec/authentication",
                 json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } }),
@@ -174,21 +174,21 @@ fn key_servers_of_a_group_fit_together() {
 }
 
 #[test]
-fn a_group_keeps_to_its_own_key_servers_or_to_those_of_another() {
+fn group_cannot_switch_between_own_and_shared_key_servers() {
     let authentication =
         json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     let authorization = json!({ "mode": "PreSharedKey", "addresses": ["10.0.0.0/8"] });
-    let own = with(&group(), "/spec/authentication", authentication);
-    let own = with(&own, "/spec/authorization", authorization);
+    let own = with_field(&group(), "/spec/authentication", authentication);
+    let own = with_field(&own, "/spec/authorization", authorization);
     let shared = json!({ "groupRef": { "name": "data" } });
-    let guest = with(&own, "/spec/keyServers", Value::Null);
-    let guest = with(&guest, "/spec/keyServersFrom", shared);
-    for (old, refused) in [(&own, &guest), (&guest, &own)] {
+    let guest = with_field(&own, "/spec/keyServers", Value::Null);
+    let guest = with_field(&guest, "/spec/keyServersFrom", shared);
+    for (old, rejected) in [(&own, &guest), (&guest, &own)] {
         run_update(
             "keyServersFrom cannot be added or removed",
             old,
-            &with(old, "/spec/description", json!("another")),
-            refused,
+            &with_field(old, "/spec/description", json!("another")),
+            rejected,
             &[
                 "spec.keyServersFrom: may not be added to or removed from an existing group; recreate the group under a new name",
             ],
@@ -197,12 +197,12 @@ fn a_group_keeps_to_its_own_key_servers_or_to_those_of_another() {
 }
 
 #[test]
-fn external_key_servers_are_named_as_their_protocol_needs() {
-    let by_key = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
+fn external_key_server_settings_must_match_protocol() {
+    let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     let external = json!({ "protocol": "GDOI", "addresses": ["192.0.2.10"] });
-    let base = with(&group(), "/spec/keyServers", Value::Null);
-    let base = with(&base, "/spec/authentication", by_key);
-    let base = with(&base, "/spec/externalKeyServers", external);
+    let base = with_field(&group(), "/spec/keyServers", Value::Null);
+    let base = with_field(&base, "/spec/authentication", psk);
+    let base = with_field(&base, "/spec/externalKeyServers", external);
     let protocol = ("/spec/externalKeyServers/protocol", json!("G-IKEv2"));
     let names = |name: &str| ("/spec/externalKeyServers/hostnames", json!([name]));
     let address = ("/spec/externalKeyServers/groupAddress", json!("192.0.2.1"));
@@ -247,9 +247,9 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
             ],
         ),
     ]);
-    let own = with(&base, "/spec/externalKeyServers", Value::Null);
-    let own = with(&own, "/spec/keyServers", json!({}));
-    let fixed = "spec.externalKeyServers: may not be added to or removed from an existing group; recreate the group under a new name";
-    run_update("added", &own, &own, &base, &[fixed]);
-    run_update("removed", &base, &base, &own, &[fixed]);
+    let own = with_field(&base, "/spec/externalKeyServers", Value::Null);
+    let own = with_field(&own, "/spec/keyServers", json!({}));
+    let immutable_error = "spec.externalKeyServers: may not be added to or removed from an existing group; recreate the group under a new name";
+    run_update("added", &own, &own, &base, &[immutable_error]);
+    run_update("removed", &base, &base, &own, &[immutable_error]);
 }

@@ -15,14 +15,14 @@ mod security_association;
 mod support;
 
 use serde_json::Value;
-use support::{create, update, with};
+use support::{validate_create, validate_update, with_field};
 
 /// A test case for one CEL rule: a valid object, an invalid object and the expected errors.
 pub(crate) struct Case {
     pub(crate) rule: &'static str,
     pub(crate) accepted: Value,
-    pub(crate) refused: Value,
-    says: &'static [&'static str],
+    pub(crate) rejected: Value,
+    expected_errors: &'static [&'static str],
 }
 
 /// Builds a test case by patching `base` at the given JSON pointers.
@@ -30,39 +30,39 @@ pub(crate) fn case(
     rule: &'static str,
     base: &Value,
     accepted: &[(&str, Value)],
-    refused: &[(&str, Value)],
-    says: &'static [&'static str],
+    rejected: &[(&str, Value)],
+    expected_errors: &'static [&'static str],
 ) -> Case {
     let apply = |changes: &[(&str, Value)]| {
         changes
             .iter()
             .fold(base.clone(), |object, (pointer, value)| {
-                with(&object, pointer, value.clone())
+                with_field(&object, pointer, value.clone())
             })
     };
     Case {
         rule,
         accepted: apply(accepted),
-        refused: apply(refused),
-        says,
+        rejected: apply(rejected),
+        expected_errors,
     }
 }
 
 pub(crate) fn run(cases: Vec<Case>) {
     for case in cases {
         assert_eq!(
-            create(&case.accepted),
+            validate_create(&case.accepted),
             Vec::<String>::new(),
             "{}: should accept {}",
             case.rule,
             case.accepted
         );
         assert_eq!(
-            create(&case.refused),
-            case.says,
+            validate_create(&case.rejected),
+            case.expected_errors,
             "{}: should reject {}",
             case.rule,
-            case.refused
+            case.rejected
         );
     }
 }
@@ -72,17 +72,17 @@ pub(crate) fn run_update(
     rule: &str,
     old: &Value,
     accepted: &Value,
-    refused: &Value,
-    says: &[&str],
+    rejected: &Value,
+    expected_errors: &[&str],
 ) {
     assert_eq!(
-        update(accepted, old),
+        validate_update(accepted, old),
         Vec::<String>::new(),
         "{rule}: should accept {accepted}"
     );
     assert_eq!(
-        update(refused, old),
-        says,
-        "{rule}: should reject {refused}"
+        validate_update(rejected, old),
+        expected_errors,
+        "{rule}: should reject {rejected}"
     );
 }

@@ -7,11 +7,11 @@ use crate::{case, run};
 
 // GET VPN rows 113, 151
 #[test]
-fn settings_of_a_member_fit_together() {
+fn member_settings_must_be_consistent() {
     let base = member();
-    let flow = |more: Value| {
+    let flow = |overrides: Value| {
         let mut flow = json!({ "name": "flow" });
-        for (key, value) in more.as_object().expect("an object") {
+        for (key, value) in overrides.as_object().expect("an object") {
             flow[key] = value.clone();
         }
         ("/spec/bypass", json!([flow]))
@@ -140,17 +140,17 @@ fn settings_of_a_member_fit_together() {
 }
 
 #[test]
-fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
+fn bypass_pods_require_a_valid_non_empty_selector() {
     let base = member();
-    let named = json!({ "matchLabels": { "app": "ingress" } });
-    let flow = |more: Value| {
-        let mut flow = json!({ "name": "flow", "podSelector": named });
-        for (key, value) in more.as_object().expect("an object") {
+    let selector = json!({ "matchLabels": { "app": "ingress" } });
+    let flow = |overrides: Value| {
+        let mut flow = json!({ "name": "flow", "podSelector": selector });
+        for (key, value) in overrides.as_object().expect("an object") {
             flow[key] = value.clone();
         }
         ("/spec/bypassPods", json!([flow]))
     };
-    let asked =
+    let with_expression =
         |expression: Value| flow(json!({ "podSelector": { "matchExpressions": [expression] } }));
     run(vec![
         case(
@@ -158,7 +158,7 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
             &base,
             &[(
                 "/spec/bypassPods",
-                json!([{ "name": "a", "namespaceSelector": named }]),
+                json!([{ "name": "a", "namespaceSelector": selector }]),
             )],
             &[("/spec/bypassPods", json!([{ "name": "a" }]))],
             &["spec.bypassPods[0].podSelector: `podSelector` or `namespaceSelector` must be set"],
@@ -182,8 +182,10 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
         case(
             "In operator requires values",
             &base,
-            &[asked(json!({ "key": "app", "operator": "Exists" }))],
-            &[asked(json!({ "key": "app", "operator": "In" }))],
+            &[with_expression(
+                json!({ "key": "app", "operator": "Exists" }),
+            )],
+            &[with_expression(json!({ "key": "app", "operator": "In" }))],
             &[
                 "spec.bypassPods[0].podSelector.matchExpressions[0].values: `values` must be set when `operator` is 'In' or 'NotIn', and only then",
             ],
@@ -194,7 +196,7 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
             &[flow(json!({}))],
             &[(
                 "/spec/bypassPods",
-                json!([{ "name": "a", "podSelector": named }, { "name": "a", "podSelector": named }]),
+                json!([{ "name": "a", "podSelector": selector }, { "name": "a", "podSelector": selector }]),
             )],
             &["spec.bypassPods: flow names must be unique"],
         ),

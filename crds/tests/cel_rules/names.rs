@@ -2,32 +2,32 @@
 
 use serde_json::json;
 
-use crate::support::{group, member, security_association, with};
+use crate::support::{group, member, security_association, with_field};
 use crate::{case, run, run_update};
 
 #[test]
-fn references_to_a_group_do_not_change() {
+fn group_ref_is_immutable() {
     for old in [security_association(), member()] {
         run_update(
             "groupRef name is immutable",
             &old,
             &old,
-            &with(&old, "/spec/groupRef/name", json!("other")),
+            &with_field(&old, "/spec/groupRef/name", json!("other")),
             &["spec.groupRef: is immutable"],
         );
     }
 }
 
 #[test]
-fn names_leave_room_for_what_is_made_from_them() {
-    let longest = "a".repeat(49);
-    let long = "a".repeat(50);
+fn object_names_have_length_and_format_limits() {
+    let at_limit = "a".repeat(49);
+    let too_long = "a".repeat(50);
     run(vec![
         case(
             "group name length",
             &group(),
-            &[("/metadata/name", json!(longest))],
-            &[("/metadata/name", json!(long))],
+            &[("/metadata/name", json!(at_limit))],
+            &[("/metadata/name", json!(too_long))],
             &["metadata.name: name must be no more than 49 characters"],
         ),
         case(
@@ -61,9 +61,9 @@ fn names_leave_room_for_what_is_made_from_them() {
 }
 
 #[test]
-fn only_a_group_member_names_a_group_in_another_namespace() {
+fn only_group_member_may_reference_another_namespace() {
     let from = json!({ "groupRef": { "name": "host" } });
-    let mut guest = with(&group(), "/spec/keyServersFrom", from);
+    let mut guest = with_field(&group(), "/spec/keyServersFrom", from);
     let spec = guest["spec"].as_object_mut().expect("a spec");
     spec.remove("keyServers");
     spec.insert("identity".to_owned(), json!("DistinguishedName"));
@@ -89,7 +89,7 @@ fn only_a_group_member_names_a_group_in_another_namespace() {
             ],
         ),
     ]);
-    let old = with(&member(), "/spec/groupRef/namespace", json!("platform"));
+    let old = with_field(&member(), "/spec/groupRef/namespace", json!("platform"));
     run_update(
         "groupRef namespace is immutable",
         &old,

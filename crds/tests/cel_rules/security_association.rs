@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{create, security_association, with};
+use crate::support::{security_association, validate_create, with_field};
 use crate::{case, run};
 
 #[test]
-fn rules_of_a_security_association_say_what_can_be_enforced() {
+fn traffic_rules_must_be_enforceable() {
     let base = security_association();
     let rules = |rule: Value| {
         (
@@ -14,9 +14,9 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             json!([{ "name": "all", "action": "Permit", "source": "10.0.0.0/8", "destination": "10.0.0.0/8" }, rule]),
         )
     };
-    let rule = |more: Value| {
+    let rule = |overrides: Value| {
         let mut rule = json!({ "name": "more", "action": "Deny", "source": "10.0.0.0/8", "destination": "10.0.0.0/8" });
-        for (key, value) in more.as_object().expect("an object") {
+        for (key, value) in overrides.as_object().expect("an object") {
             rule[key] = value.clone();
         }
         let fields = rule.as_object_mut().expect("an object");
@@ -112,24 +112,24 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             ],
         ),
     ];
-    for refused in ["10.0.0.1/8", "10.0.0.0", "10.0.0.0/33", "any"] {
+    for rejected in ["10.0.0.1/8", "10.0.0.0", "10.0.0.0/33", "any"] {
         cases.push(case(
             "CIDR without host bits",
             &base,
             &[rule(json!({ "source": "10.1.0.0/16" }))],
-            &[rule(json!({ "source": refused }))],
+            &[rule(json!({ "source": rejected }))],
             &[],
         ));
     }
     for case in &mut cases {
         if case.rule == "CIDR without host bits" {
             assert_eq!(
-                create(&case.refused),
+                validate_create(&case.rejected),
                 [cidr],
                 "should reject {}",
-                case.refused
+                case.rejected
             );
-            case.refused = case.accepted.clone();
+            case.rejected = case.accepted.clone();
         }
     }
     run(cases);
@@ -138,7 +138,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
 #[test]
 fn ports_are_numbers_or_ascending_ranges() {
     let ports = |text: &str| {
-        with(
+        with_field(
             &security_association(),
             "/spec/rules",
             json!([{ "name": "a", "action": "Permit", "source": "10.0.0.0/8", "destination": "10.0.0.0/8", "protocol": "TCP", "destinationPorts": [text] }]),
@@ -146,18 +146,18 @@ fn ports_are_numbers_or_ascending_ranges() {
     };
     for accepted in ["0", "22", "0-65535", "80-80"] {
         assert_eq!(
-            create(&ports(accepted)),
+            validate_create(&ports(accepted)),
             Vec::<String>::new(),
             "should accept {accepted}"
         );
     }
-    for refused in ["65536", "80-79", "http", "1-2-3", "-1", "1-70000"] {
+    for rejected in ["65536", "80-79", "http", "1-2-3", "-1", "1-70000"] {
         assert_eq!(
-            create(&ports(refused)),
+            validate_create(&ports(rejected)),
             [
                 "spec.rules[0].destinationPorts[0]: must be a port or an ascending range of ports in 0-65535, for example '22' or '16384-32767'"
             ],
-            "should reject {refused}"
+            "should reject {rejected}"
         );
     }
 }
@@ -165,7 +165,7 @@ fn ports_are_numbers_or_ascending_ranges() {
 #[test]
 fn only_ciphers_that_authenticate_are_accepted() {
     let cipher = |name: &str| {
-        with(
+        with_field(
             &security_association(),
             "/spec/transform",
             json!({ "encryption": name }),
@@ -178,24 +178,24 @@ fn only_ciphers_that_authenticate_are_accepted() {
         "AES256CBC-SHA1",
     ] {
         assert_eq!(
-            create(&cipher(accepted)),
+            validate_create(&cipher(accepted)),
             Vec::<String>::new(),
             "should accept {accepted}"
         );
     }
-    for refused in ["AES256CBC", "AES192CBC", "AES128CBC"] {
+    for rejected in ["AES256CBC", "AES192CBC", "AES128CBC"] {
         assert_eq!(
-            create(&cipher(refused)),
+            validate_create(&cipher(rejected)),
             [
                 "spec.transform.encryption: may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which are AEAD ciphers; GDOI-only groups may use CBC with an explicit HMAC, such as 'AES256CBC-SHA256'"
             ],
-            "should reject {refused}"
+            "should reject {rejected}"
         );
     }
 }
 
 #[test]
-fn anti_replay_windows_fit_their_mode() {
+fn anti_replay_window_must_match_mode() {
     let base = security_association();
     run(vec![
         case(

@@ -12,7 +12,7 @@ const NAMESPACE: &str = "default";
 
 /// Asserts that the API server reports the `expected` errors for a new object, or for an update of
 /// `old`.
-pub(super) fn agrees(object: &Value, old: Option<&Value>, expected: &[String]) {
+pub(super) fn assert_same_errors(object: &Value, old: Option<&Value>, expected: &[String]) {
     let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") else {
         return;
     };
@@ -50,18 +50,21 @@ async fn connect(kubeconfig: Kubeconfig) -> Client {
 
 /// Creates the object as a dry run.
 async fn create(client: &Client, object: &Value) -> kube::Result<()> {
-    dry_run(client, "POST", &collection(object), object).await
+    dry_run(client, "POST", &collection_path(object), object).await
 }
 
 /// Creates `old`, replaces it with `new` as a dry run, and deletes it.
 async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource(old));
     let name = old["metadata"]["name"].as_str().expect("a name");
-    let stored = serde_json::from_value(paused(old)).expect("an object");
+    let stored = serde_json::from_value(with_paused_annotation(old)).expect("an object");
     let created = api.create(&PostParams::default(), &stored).await;
     created.unwrap_or_else(|error| panic!("{old}: {error}"));
 
-    let (mut new, path) = (paused(new), format!("{}/{name}", collection(old)));
+    let (mut new, path) = (
+        with_paused_annotation(new),
+        format!("{}/{name}", collection_path(old)),
+    );
     let result = loop {
         let current = api.get(name).await.expect("the object");
         new["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);
@@ -99,7 +102,7 @@ fn resource(object: &Value) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk("getvpn.dev", "v1alpha1", kind))
 }
 
-fn collection(object: &Value) -> String {
+fn collection_path(object: &Value) -> String {
     let ApiResource {
         api_version,
         plural,
@@ -108,7 +111,7 @@ fn collection(object: &Value) -> String {
     format!("/apis/{api_version}/namespaces/{NAMESPACE}/{plural}")
 }
 
-fn paused(object: &Value) -> Value {
+fn with_paused_annotation(object: &Value) -> Value {
     let mut object = object.clone();
     let (key, value) = PAUSED;
     object["metadata"]["annotations"][key] = json!(value);

@@ -49,7 +49,7 @@ pub fn member() -> Value {
 
 /// Returns a copy of `object` with `value` set at the JSON pointer. A `null` value removes the
 /// field.
-pub fn with(object: &Value, pointer: &str, value: Value) -> Value {
+pub fn with_field(object: &Value, pointer: &str, value: Value) -> Value {
     let mut changed = object.clone();
     let (parent, key) = pointer.rsplit_once('/').expect("a pointer");
     let parent = changed
@@ -66,19 +66,19 @@ pub fn with(object: &Value, pointer: &str, value: Value) -> Value {
 
 /// Validates a new object and returns the error messages. Asserts that schema validation and typed
 /// validation agree.
-pub fn create(object: &Value) -> Vec<String> {
-    let by_schema = words(check::create(kind(object), object));
-    agree(&by_schema, typed(object, None));
-    api_server::agrees(object, None, &by_schema);
+pub fn validate_create(object: &Value) -> Vec<String> {
+    let by_schema = error_messages(check::create(kind(object), object));
+    assert_validators_agree(&by_schema, validate_typed(object, None));
+    api_server::assert_same_errors(object, None, &by_schema);
     by_schema
 }
 
 /// Validates an update and returns the error messages. Asserts that schema validation and typed
 /// validation agree.
-pub fn update(object: &Value, old: &Value) -> Vec<String> {
-    let by_schema = words(check::update(kind(object), object, old));
-    agree(&by_schema, typed(object, Some(old)));
-    api_server::agrees(object, Some(old), &by_schema);
+pub fn validate_update(object: &Value, old: &Value) -> Vec<String> {
+    let by_schema = error_messages(check::update(kind(object), object, old));
+    assert_validators_agree(&by_schema, validate_typed(object, Some(old)));
+    api_server::assert_same_errors(object, Some(old), &by_schema);
     by_schema
 }
 
@@ -86,7 +86,7 @@ fn kind(object: &Value) -> Kind {
     Kind::from_name(object["kind"].as_str().expect("a kind")).expect("our kind")
 }
 
-fn words(result: Result<(), Vec<Violation>>) -> Vec<String> {
+fn error_messages(result: Result<(), Vec<Violation>>) -> Vec<String> {
     result
         .err()
         .into_iter()
@@ -97,7 +97,7 @@ fn words(result: Result<(), Vec<Violation>>) -> Vec<String> {
 
 /// Asserts that schema validation and typed validation report the same errors. An object that
 /// cannot be deserialized only has to fail schema validation.
-fn agree(by_schema: &[String], by_type: Option<Vec<String>>) {
+fn assert_validators_agree(by_schema: &[String], by_type: Option<Vec<String>>) {
     if let Some(by_type) = by_type {
         assert_eq!(
             by_schema, by_type,
@@ -111,8 +111,8 @@ fn agree(by_schema: &[String], by_type: Option<Vec<String>>) {
     }
 }
 
-fn typed(object: &Value, old: Option<&Value>) -> Option<Vec<String>> {
-    macro_rules! judge {
+fn validate_typed(object: &Value, old: Option<&Value>) -> Option<Vec<String>> {
+    macro_rules! validate_as {
         ($kind:ty) => {{
             let object: $kind = serde_json::from_value(object.clone()).ok()?;
             match old {
@@ -126,17 +126,17 @@ fn typed(object: &Value, old: Option<&Value>) -> Option<Vec<String>> {
         }};
     }
     let result = match kind(object) {
-        Kind::GetVpnGroup => judge!(GetVpnGroup),
-        Kind::SecurityAssociation => judge!(SecurityAssociation),
-        Kind::GroupMember => judge!(GroupMember),
+        Kind::GetVpnGroup => validate_as!(GetVpnGroup),
+        Kind::SecurityAssociation => validate_as!(SecurityAssociation),
+        Kind::GroupMember => validate_as!(GroupMember),
     };
-    let mut words: Vec<_> = result
+    let mut messages: Vec<_> = result
         .err()
         .into_iter()
         .flat_map(|errors| errors.into_vec())
         .map(|error| error.to_string().trim_start_matches('.').to_owned())
         .collect();
-    words.sort();
-    words.dedup();
-    Some(words)
+    messages.sort();
+    messages.dedup();
+    Some(messages)
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::conda::Packages;
-use crate::paths::Place;
+use crate::paths::ClusterPaths;
 use crate::source_build;
 
 /// The versions of Kubernetes and Helm that a cluster runs.
@@ -21,14 +21,14 @@ pub enum Versions {
 
 /// Returns the directory with the running cluster's binaries, or with the default versions if there
 /// is no cluster.
-pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+pub(crate) fn cluster_bin_dir(paths: &ClusterPaths) -> Result<PathBuf> {
     #[derive(Default, Deserialize)]
-    struct Described {
+    struct StoredVersions {
         #[serde(default)]
         versions: Versions,
     }
-    let described: Described = place.description()?.unwrap_or_default();
-    described.versions.directory(place)
+    let stored: StoredVersions = paths.read_metadata()?.unwrap_or_default();
+    stored.versions.bin_dir(paths)
 }
 
 impl Versions {
@@ -50,18 +50,18 @@ impl Versions {
     }
 
     /// Returns the directory in which [`Self::install`] puts the binaries.
-    pub fn directory(self, place: &Place) -> Result<PathBuf> {
-        match self.packages().installed(place) {
+    pub fn bin_dir(self, paths: &ClusterPaths) -> Result<PathBuf> {
+        match self.packages().installed_bin_dir(paths) {
             Some(directory) => Ok(directory),
-            None => source_build::directory(place),
+            None => source_build::output_dir(paths),
         }
     }
 
     /// Installs the binaries unless they are cached, and returns their directory.
-    pub fn install(self, place: &Place) -> Result<PathBuf> {
-        match (self.packages().install(place)?, self) {
+    pub fn install(self, paths: &ClusterPaths) -> Result<PathBuf> {
+        match (self.packages().install(paths)?, self) {
             (Some(directory), _) => Ok(directory),
-            (None, Self::Current) => source_build::build(place),
+            (None, Self::Current) => source_build::build(paths),
             (None, Self::Oldest) => {
                 bail!(
                     "the oldest supported Kubernetes is only available from conda-forge: put `micromamba` on the PATH"
@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_charts_require_the_oldest_kubernetes_that_is_tested() {
+    fn chart_kube_version_matches_oldest_tested_version() {
         let (_, version) = Versions::Oldest.packages().0[0]
             .split_once("==")
             .expect("a version");
         let (minor, _) = version.rsplit_once('.').expect("a patch number");
         for chart in ["getvpn", "getvpn-crds"] {
-            let file = Place::source().join(format!("../../charts/{chart}/Chart.yaml"));
+            let file = ClusterPaths::source_dir().join(format!("../../charts/{chart}/Chart.yaml"));
             let text = std::fs::read_to_string(file).expect("a chart");
             assert!(
                 text.contains(&format!("kubeVersion: \">={minor}.0-0\"")),

@@ -8,83 +8,86 @@ use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::files;
-use crate::network::{API_SERVICE, CONTROL, Node};
-use crate::paths::Place;
+use crate::network::{API_SERVICE_IP, CONTROL_PLANE_IP, Node};
+use crate::paths::ClusterPaths;
 use processes::run;
 
 /// Certificate validity in days, longer than the lifetime of any test cluster.
-const DAYS: &str = "365";
+const VALIDITY_DAYS: &str = "365";
 
 /// Generates all keys, certificates and kubeconfigs for a cluster with the given nodes.
-pub(crate) fn make(place: &Place, nodes: &[Node]) -> Result<()> {
-    let keys = place.keys();
-    files::make_directory(&keys)?;
+pub(crate) fn generate(paths: &ClusterPaths, nodes: &[Node]) -> Result<()> {
+    let keys = paths.pki_dir();
+    files::create_dir_all(&keys)?;
     // Use a minimal configuration, because OpenSSL's default adds CA extensions to every
     // certificate.
     let configuration = "[req]\ndistinguished_name=dn\n[dn]\n";
     fs::write(keys.join("openssl.cnf"), configuration)?;
-    let authority = Authority::new(&keys, "ca", "kubernetes")?;
-    let front_proxy = Authority::new(&keys, "front-proxy-ca", "front-proxy")?;
+    let ca = Ca::new(&keys, "ca", "kubernetes")?;
+    let front_proxy = Ca::new(&keys, "front-proxy-ca", "front-proxy")?;
     run(Command::new("openssl")
         .current_dir(&keys)
         .args(["ecparam", "-name", "prime256v1", "-genkey", "-noout"])
         .args(["-out", "service-account.key"]))?;
 
     let names = format!(
-        "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:{API_SERVICE},IP:{CONTROL},IP:127.0.0.1"
+        "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:{API_SERVICE_IP},IP:{CONTROL_PLANE_IP},IP:127.0.0.1"
     );
-    authority.issue("apiserver", "/CN=kube-apiserver", Some(&names))?;
+    ca.issue("apiserver", "/CN=kube-apiserver", Some(&names))?;
     for (file, name) in [
         ("apiserver-kubelet-client", "kube-apiserver-kubelet-client"),
         ("admin", "kubernetes-admin"),
     ] {
-        authority.issue(file, &format!("/O=system:masters/CN={name}"), None)?;
+        ca.issue(file, &format!("/O=system:masters/CN={name}"), None)?;
     }
-    let programs = ["kube-controller-manager", "kube-scheduler", "kube-proxy"];
-    for program in programs {
-        authority.issue(program, &format!("/CN=system:{program}"), None)?;
+    let components = ["kube-controller-manager", "kube-scheduler", "kube-proxy"];
+    for component in components {
+        ca.issue(component, &format!("/CN=system:{component}"), None)?;
     }
     front_proxy.issue("front-proxy-client", "/CN=front-proxy-client", None)?;
     for Node { name, address, .. } in nodes {
         let subject = format!("/O=system:nodes/CN=system:node:{name}");
-        authority.issue(name, &subject, None)?;
+        ca.issue(name, &subject, None)?;
         let names = format!("DNS:{name},IP:{address}");
-        authority.issue(&format!("{name}-server"), &subject, Some(&names))?;
+        ca.issue(&format!("{name}-server"), &subject, Some(&names))?;
     }
 
-    let inside = format!("https://{CONTROL}:6443");
+    let internal_url = format!("https://{CONTROL_PLANE_IP}:6443");
     let kubelets = nodes.iter().map(|node| node.name.as_str());
-    for user in programs.into_iter().chain(kubelets).chain(["admin"]) {
+    for user in components.into_iter().chain(kubelets).chain(["admin"]) {
         let file = keys.join(format!("{user}.kubeconfig"));
-        kubeconfig(place, user, &inside, &file)?;
+        write_kubeconfig(paths, user, &internal_url, &file)?;
     }
-    let outside = format!("https://127.0.0.1:{}", place.port);
-    kubeconfig(place, "admin", &outside, &place.kubeconfig())
+    let external_url = format!("https://127.0.0.1:{}", paths.port);
+    write_kubeconfig(paths, "admin", &external_url, &paths.kubeconfig())
 }
 
-struct Authority<'a> {
-    keys: &'a Path,
-    file: &'a str,
+struct Ca<'a> {
+    keys_dir: &'a Path,
+    file_stem: &'a str,
 }
 
-impl<'a> Authority<'a> {
+impl<'a> Ca<'a> {
     fn new(keys: &'a Path, file: &'a str, name: &str) -> Result<Self> {
-        run(request(keys, file, &format!("/CN={name}"))
+        run(openssl_req(keys, file, &format!("/CN={name}"))
             .args(["-addext", "basicConstraints=critical,CA:TRUE"])
             .args(["-addext", "keyUsage=critical,keyCertSign,cRLSign"]))?;
-        Ok(Self { keys, file })
+        Ok(Self {
+            keys_dir: keys,
+            file_stem: file,
+        })
     }
 
     /// Issues a server certificate with the given subject alternative names, or a client
     /// certificate if `alt_names` is `None`.
-    fn issue(&self, file: &str, subject: &str, server: Option<&str>) -> Result<()> {
-        let mut command = request(self.keys, file, subject);
+    fn issue(&self, file: &str, subject: &str, alt_names: Option<&str>) -> Result<()> {
+        let mut command = openssl_req(self.keys_dir, file, subject);
         command
-            .args(["-CA", &format!("{}.crt", self.file)])
-            .args(["-CAkey", &format!("{}.key", self.file)])
+            .args(["-CA", &format!("{}.crt", self.file_stem)])
+            .args(["-CAkey", &format!("{}.key", self.file_stem)])
             .args(["-addext", "basicConstraints=critical,CA:FALSE"])
             .args(["-addext", "keyUsage=critical,digitalSignature"]);
-        match server {
+        match alt_names {
             None => command.args(["-addext", "extendedKeyUsage=clientAuth"]),
             Some(names) => command
                 .args(["-addext", "extendedKeyUsage=serverAuth"])
@@ -97,23 +100,24 @@ impl<'a> Authority<'a> {
 
 /// Builds an `openssl req` command that writes a new key and certificate. The caller adds the
 /// extensions.
-fn request(keys: &Path, file: &str, subject: &str) -> Command {
+fn openssl_req(keys: &Path, file: &str, subject: &str) -> Command {
     let mut command = Command::new("openssl");
     command
         .current_dir(keys)
         .args(["req", "-x509", "-config", "openssl.cnf", "-nodes"])
         .args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
-        .args(["-days", DAYS, "-subj", subject])
+        .args(["-days", VALIDITY_DAYS, "-subj", subject])
         .args(["-keyout", &format!("{file}.key")])
         .args(["-out", &format!("{file}.crt")]);
     command
 }
 
 /// Writes a self-contained kubeconfig as JSON, which is also valid YAML.
-fn kubeconfig(place: &Place, user: &str, server: &str, file: &Path) -> Result<()> {
-    let name = place.name();
-    let data =
-        |file: &str| files::read(&place.keys().join(file)).map(|text| BASE64_STANDARD.encode(text));
+fn write_kubeconfig(paths: &ClusterPaths, user: &str, server: &str, file: &Path) -> Result<()> {
+    let name = paths.name();
+    let data = |file: &str| {
+        files::read(&paths.pki_dir().join(file)).map(|text| BASE64_STANDARD.encode(text))
+    };
     let config = serde_json::json!({
         "apiVersion": "v1",
         "kind": "Config",

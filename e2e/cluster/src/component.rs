@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use crate::machine::Machine;
-use crate::paths::Place;
-use crate::record::Records;
-use processes::{run, tail_of};
+use crate::paths::ClusterPaths;
+use crate::record::ProcessTable;
+use processes::{run, tail_file};
 
 /// Multiplier for readiness timeouts, whose base values assume an idle host.
-const BUSY: u32 = 4;
+const TIMEOUT_MULTIPLIER: u32 = 4;
 
 /// Method of checking that a component is ready.
 #[derive(Debug, Clone)]
-enum Sign {
+enum ReadinessCheck {
     Alive,
     /// The URL returns status 200. An `http` URL is requested from inside the component's machine,
     /// an `https` URL from the host with the admin certificate.
@@ -36,10 +36,10 @@ pub(crate) struct Component {
     pub(crate) name: &'static str,
     program: PathBuf,
     arguments: Vec<String>,
-    sign: Sign,
-    limit: Duration,
+    readiness: ReadinessCheck,
+    ready_timeout: Duration,
     /// Whether to restart the component if it exits before becoming ready.
-    restarts: bool,
+    restart_on_exit: bool,
 }
 
 impl Component {
@@ -50,9 +50,9 @@ impl Component {
             name,
             program,
             arguments: Vec::new(),
-            sign: Sign::Alive,
-            limit: Duration::from_secs(5),
-            restarts: false,
+            readiness: ReadinessCheck::Alive,
+            ready_timeout: Duration::from_secs(5),
+            restart_on_exit: false,
         }
     }
 
@@ -63,7 +63,7 @@ impl Component {
     }
 
     /// Adds `--option=file`.
-    pub(crate) fn file(self, name: &str, file: PathBuf) -> Self {
+    pub(crate) fn file_option(self, name: &str, file: PathBuf) -> Self {
         self.option(name, &file.display().to_string())
     }
 
@@ -74,23 +74,23 @@ impl Component {
     }
 
     /// Treats the component as ready once `url` returns status 200.
-    pub(crate) fn ready(mut self, url: &str, limit: Duration) -> Self {
-        self.sign = Sign::Url(url.to_owned());
-        self.limit = limit;
+    pub(crate) fn with_ready_url(mut self, url: &str, timeout: Duration) -> Self {
+        self.readiness = ReadinessCheck::Url(url.to_owned());
+        self.ready_timeout = timeout;
         self
     }
 
     /// Treats the component as ready once the Unix socket at `path` accepts a connection.
-    pub(crate) fn socket(mut self, path: &str, limit: Duration) -> Self {
-        self.sign = Sign::Socket(path.to_owned());
-        self.limit = limit;
+    pub(crate) fn with_ready_socket(mut self, path: &str, timeout: Duration) -> Self {
+        self.readiness = ReadinessCheck::Socket(path.to_owned());
+        self.ready_timeout = timeout;
         self
     }
 
     /// Enables restarts during startup, for a component that exits when a dependency is not ready
     /// and relies on a service manager.
-    pub(crate) fn restarted(mut self) -> Self {
-        self.restarts = true;
+    pub(crate) fn with_restarts(mut self) -> Self {
+        self.restart_on_exit = true;
         self
     }
 
@@ -99,7 +99,7 @@ impl Component {
         format!("{}-{}", self.machine, self.name)
     }
 
-    pub(crate) fn is_alive(&self, records: &Records) -> bool {
+    pub(crate) fn is_alive(&self, records: &ProcessTable) -> bool {
         records
             .find(self.name, Some(&self.machine))
             .is_some_and(crate::record::Process::is_alive)
@@ -108,60 +108,60 @@ impl Component {
     /// Starts the component unless it is already running. Returns whether it was started.
     pub(crate) fn start(
         &self,
-        place: &Place,
-        records: &mut Records,
+        paths: &ClusterPaths,
+        records: &mut ProcessTable,
         machine: &Machine,
     ) -> Result<bool> {
         if self.is_alive(records) {
             return Ok(false);
         }
-        let log = place.log(&self.log_name());
+        let log = paths.log_file(&self.log_name());
         machine.spawn(records, &log, self.name, &self.program, &self.arguments)?;
         Ok(true)
     }
 
     /// Waits until the component passes its readiness check.
-    pub(crate) fn wait(
+    pub(crate) fn wait_until_ready(
         &self,
-        place: &Place,
-        records: &mut Records,
+        paths: &ClusterPaths,
+        records: &mut ProcessTable,
         machine: &Machine,
     ) -> Result<()> {
-        let (start, limit) = (Instant::now(), self.limit * BUSY);
+        let (start, timeout) = (Instant::now(), self.ready_timeout * TIMEOUT_MULTIPLIER);
         let name = self.log_name();
-        let log = place.log(&name);
-        let said = || format!("{}\n{}", log.display(), tail_of(&log, 12));
-        while !self.serves(place, machine) {
-            if self.restarts {
-                self.start(place, records, machine)?;
+        let log = paths.log_file(&name);
+        let log_tail = || format!("{}\n{}", log.display(), tail_file(&log, 12));
+        while !self.is_ready(paths, machine) {
+            if self.restart_on_exit {
+                self.start(paths, records, machine)?;
             } else if !self.is_alive(records) {
-                bail!("{name} exited during startup: {}", said());
+                bail!("{name} exited during startup: {}", log_tail());
             }
-            if start.elapsed() > limit {
-                let seconds = limit.as_secs();
-                bail!("{name} is not ready after {seconds} s: {}", said());
+            if start.elapsed() > timeout {
+                let seconds = timeout.as_secs();
+                bail!("{name} is not ready after {seconds} s: {}", log_tail());
             }
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
-    fn serves(&self, place: &Place, machine: &Machine) -> bool {
-        match &self.sign {
-            Sign::Alive => true,
-            Sign::Socket(path) => {
+    fn is_ready(&self, paths: &ClusterPaths, machine: &Machine) -> bool {
+        match &self.readiness {
+            ReadinessCheck::Alive => true,
+            ReadinessCheck::Socket(path) => {
                 // Reach the socket in the machine's mount namespace through `/proc/PID/root`.
                 UnixStream::connect(format!("/proc/{}/root{path}", machine.init.pid)).is_ok()
             }
-            Sign::Url(url) if url.starts_with("https://") => {
+            ReadinessCheck::Url(url) if url.starts_with("https://") => {
                 let Some(path) = url.splitn(4, '/').nth(3) else {
                     return false;
                 };
-                crate::kubectl::kubectl(place).is_ok_and(|mut kubectl| {
+                crate::kubectl::kubectl(paths).is_ok_and(|mut kubectl| {
                     run(kubectl.args(["get", "--raw", &format!("/{path}")])).is_ok()
                 })
             }
-            Sign::Url(url) => http_ok(machine, url),
+            ReadinessCheck::Url(url) => http_ok(machine, url),
         }
     }
 }
@@ -174,7 +174,7 @@ fn http_ok(machine: &Machine, url: &str) -> bool {
     else {
         return false;
     };
-    let ask = || -> Result<String> {
+    let fetch_status_line = || -> Result<String> {
         let mut stream = TcpStream::connect(host)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes())?;
@@ -183,6 +183,6 @@ fn http_ok(machine: &Machine, url: &str) -> bool {
         Ok(line)
     };
     machine
-        .in_network(ask)
+        .run_in_netns(fetch_status_line)
         .is_ok_and(|line| line.contains(" 200 "))
 }

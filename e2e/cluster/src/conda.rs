@@ -7,11 +7,11 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::files;
-use crate::lock::Lock;
-use crate::paths::Place;
+use crate::lock::FileLock;
+use crate::paths::ClusterPaths;
 
 /// File that marks an environment as completely installed.
-const COMPLETE: &str = "complete";
+const COMPLETE_MARKER: &str = "complete";
 
 /// Packages in pinned versions, such as `kubernetes-helm==4.0.5`.
 #[derive(Clone, Copy)]
@@ -19,29 +19,34 @@ pub struct Packages<'a>(pub &'a [&'a str]);
 
 impl Packages<'_> {
     /// Returns the environment's `bin` directory if the packages are installed.
-    pub fn installed(self, place: &Place) -> Option<PathBuf> {
-        let prefix = self.prefix(place);
-        prefix.join(COMPLETE).is_file().then(|| prefix.join("bin"))
+    pub fn installed_bin_dir(self, paths: &ClusterPaths) -> Option<PathBuf> {
+        let prefix = self.prefix(paths);
+        prefix
+            .join(COMPLETE_MARKER)
+            .is_file()
+            .then(|| prefix.join("bin"))
     }
 
     /// Installs the packages if necessary and returns the environment's `bin` directory.
     ///
     /// Returns `None` if `micromamba` is missing or fails. A failure only prints a warning, because
     /// conda-forge does not have every package for every architecture.
-    pub fn install(self, place: &Place) -> Result<Option<PathBuf>> {
-        let (None, Some(micromamba)) = (self.installed(place), processes::find("micromamba"))
-        else {
-            return Ok(self.installed(place));
+    pub fn install(self, paths: &ClusterPaths) -> Result<Option<PathBuf>> {
+        let (None, Some(micromamba)) = (
+            self.installed_bin_dir(paths),
+            processes::find_executable("micromamba"),
+        ) else {
+            return Ok(self.installed_bin_dir(paths));
         };
-        let root = place.cache.join("conda");
-        files::make_directory(&root)?;
-        let _lock = Lock::acquire(&root.join("lock"), || {
+        let root = paths.cache.join("conda");
+        files::create_dir_all(&root)?;
+        let _lock = FileLock::acquire(&root.join("lock"), || {
             println!("waiting for another download from conda-forge");
         })?;
-        if let Some(directory) = self.installed(place) {
+        if let Some(directory) = self.installed_bin_dir(paths) {
             return Ok(Some(directory));
         }
-        let prefix = self.prefix(place);
+        let prefix = self.prefix(paths);
         if prefix.exists() {
             fs::remove_dir_all(&prefix)?;
         }
@@ -64,13 +69,13 @@ impl Packages<'_> {
         // Stop micromamba from registering the environment in the user's `~/.conda`.
         command.env("MAMBA_REGISTER_ENVS", "false");
         match processes::run(&mut command) {
-            Ok(_) => files::write(&prefix.join(COMPLETE), "")?,
+            Ok(_) => files::write(&prefix.join(COMPLETE_MARKER), "")?,
             Err(error) => eprintln!("warning: {error}"),
         }
-        Ok(self.installed(place))
+        Ok(self.installed_bin_dir(paths))
     }
 
-    fn prefix(self, place: &Place) -> PathBuf {
-        place.cached("conda", self.0.join(" ").as_bytes())
+    fn prefix(self, paths: &ClusterPaths) -> PathBuf {
+        paths.cache_dir_for("conda", self.0.join(" ").as_bytes())
     }
 }

@@ -7,12 +7,12 @@ use anyhow::Result;
 
 use crate::component::Component;
 use crate::files;
-use crate::flavor::Like;
-use crate::network::{CONTROL, PodNetwork, SERVICES};
-use crate::paths::Place;
+use crate::flavor::ClusterFlavor;
+use crate::network::{CONTROL_PLANE_IP, PodNetwork, SERVICE_CIDR};
+use crate::paths::ClusterPaths;
 
 /// Name of the machine that runs the control plane.
-pub(crate) const MACHINE: &str = "control";
+pub(crate) const MACHINE_NAME: &str = "control";
 
 /// Audit policy that logs API requests without their bodies, so that tests can check which RBAC
 /// rules are used.
@@ -32,7 +32,7 @@ const ADMISSION_FILE: &str = "admission.yaml";
 
 /// Admission configuration for [`ClusterFlavor::Hardened`]. Enforces Pod Security `restricted` in
 /// namespaces that set no level.
-const ADMISSION: &str = "apiVersion: apiserver.config.k8s.io/v1
+const ADMISSION_CONFIG: &str = "apiVersion: apiserver.config.k8s.io/v1
 kind: AdmissionConfiguration
 plugins:
 - name: PodSecurity
@@ -44,28 +44,28 @@ plugins:
 ";
 
 /// Writes the API server's audit policy and admission configuration.
-pub(crate) fn write_files(place: &Place) -> Result<()> {
-    files::write(&place.state.join("audit-policy.yaml"), AUDIT_POLICY)?;
-    files::write(&place.state.join(ADMISSION_FILE), ADMISSION)
+pub(crate) fn write_config_files(paths: &ClusterPaths) -> Result<()> {
+    files::write(&paths.state.join("audit-policy.yaml"), AUDIT_POLICY)?;
+    files::write(&paths.state.join(ADMISSION_FILE), ADMISSION_CONFIG)
 }
 
 /// Returns the control plane components in startup order.
 pub(crate) fn components(
-    place: &Place,
-    programs: &Path,
+    paths: &ClusterPaths,
+    bin_dir: &Path,
     pods: PodNetwork,
-    like: Like,
+    flavor: ClusterFlavor,
 ) -> Vec<Component> {
     vec![
         etcd(),
-        api_server(place, programs, like),
-        controllers(place, programs, pods),
-        client(place, programs, "kube-scheduler"),
+        api_server(paths, bin_dir, flavor),
+        controller_manager(paths, bin_dir, pods),
+        api_client_component(paths, bin_dir, "kube-scheduler"),
     ]
 }
 
 fn etcd() -> Component {
-    Component::new(MACHINE, "etcd", "/usr/bin/etcd".into())
+    Component::new(MACHINE_NAME, "etcd", "/usr/bin/etcd".into())
         .option("--name", "control")
         .option("--data-dir", "/var/lib/etcd")
         .option("--listen-client-urls", "http://127.0.0.1:2379")
@@ -77,36 +77,40 @@ fn etcd() -> Component {
         .flag("--unsafe-no-fsync")
         .option("--auto-compaction-retention", "10m")
         .option("--quota-backend-bytes", "2147483648")
-        .ready("http://127.0.0.1:2379/health", Duration::from_secs(30))
+        .with_ready_url("http://127.0.0.1:2379/health", Duration::from_secs(30))
 }
 
-fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
-    let key = |name: &str| place.keys().join(name);
+fn api_server(paths: &ClusterPaths, bin_dir: &Path, flavor: ClusterFlavor) -> Component {
+    let key = |name: &str| paths.pki_dir().join(name);
     let issuer = "https://kubernetes.default.svc.cluster.local";
-    let mut server = Component::new(MACHINE, "kube-apiserver", programs.join("kube-apiserver"));
-    if like == Like::Hardened {
-        let file = place.state.join(ADMISSION_FILE);
-        server = server.file("--admission-control-config-file", file);
+    let mut server = Component::new(
+        MACHINE_NAME,
+        "kube-apiserver",
+        bin_dir.join("kube-apiserver"),
+    );
+    if flavor == ClusterFlavor::Hardened {
+        let file = paths.state.join(ADMISSION_FILE);
+        server = server.file_option("--admission-control-config-file", file);
     }
     server
         .option("--etcd-servers", "http://127.0.0.1:2379")
-        .option("--advertise-address", &CONTROL.to_string())
+        .option("--advertise-address", &CONTROL_PLANE_IP.to_string())
         .option("--secure-port", "6443")
-        .option("--service-cluster-ip-range", SERVICES)
-        .file("--client-ca-file", key("ca.crt"))
-        .file("--tls-cert-file", key("apiserver.crt"))
-        .file("--tls-private-key-file", key("apiserver.key"))
-        .file("--kubelet-certificate-authority", key("ca.crt"))
-        .file(
+        .option("--service-cluster-ip-range", SERVICE_CIDR)
+        .file_option("--client-ca-file", key("ca.crt"))
+        .file_option("--tls-cert-file", key("apiserver.crt"))
+        .file_option("--tls-private-key-file", key("apiserver.key"))
+        .file_option("--kubelet-certificate-authority", key("ca.crt"))
+        .file_option(
             "--kubelet-client-certificate",
             key("apiserver-kubelet-client.crt"),
         )
-        .file("--kubelet-client-key", key("apiserver-kubelet-client.key"))
+        .file_option("--kubelet-client-key", key("apiserver-kubelet-client.key"))
         .option("--kubelet-preferred-address-types", "InternalIP")
         .option("--service-account-issuer", issuer)
         .option("--api-audiences", issuer)
-        .file("--service-account-key-file", key("service-account.key"))
-        .file(
+        .file_option("--service-account-key-file", key("service-account.key"))
+        .file_option(
             "--service-account-signing-key-file",
             key("service-account.key"),
         )
@@ -118,53 +122,53 @@ fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
             // finalizers.
             "NodeRestriction,OwnerReferencesPermissionEnforcement",
         )
-        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
+        .file_option("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
         .option("--requestheader-allowed-names", "front-proxy-client")
         .option("--requestheader-extra-headers-prefix", "X-Remote-Extra-")
         .option("--requestheader-group-headers", "X-Remote-Group")
         .option("--requestheader-username-headers", "X-Remote-User")
-        .file("--proxy-client-cert-file", key("front-proxy-client.crt"))
-        .file("--proxy-client-key-file", key("front-proxy-client.key"))
+        .file_option("--proxy-client-cert-file", key("front-proxy-client.crt"))
+        .file_option("--proxy-client-key-file", key("front-proxy-client.key"))
         // The control plane has no kube-proxy, so call webhooks and aggregated APIs at their pod
         // IPs.
         .option("--enable-aggregator-routing", "true")
         .option("--allow-privileged", "true")
         .option("--profiling", "false")
-        .file("--audit-policy-file", place.state.join("audit-policy.yaml"))
+        .file_option("--audit-policy-file", paths.state.join("audit-policy.yaml"))
         .option("--audit-log-path", "/var/log/audit.log")
         .option("--audit-log-maxsize", "100")
         .option("--audit-log-maxbackup", "2")
-        .ready(
-            &format!("https://127.0.0.1:{}/readyz", place.port),
+        .with_ready_url(
+            &format!("https://127.0.0.1:{}/readyz", paths.port),
             Duration::from_secs(120),
         )
 }
 
-fn controllers(place: &Place, programs: &Path, pods: PodNetwork) -> Component {
-    let key = |name: &str| place.keys().join(name);
-    client(place, programs, "kube-controller-manager")
-        .option("--cluster-name", &place.name())
+fn controller_manager(paths: &ClusterPaths, bin_dir: &Path, pods: PodNetwork) -> Component {
+    let key = |name: &str| paths.pki_dir().join(name);
+    api_client_component(paths, bin_dir, "kube-controller-manager")
+        .option("--cluster-name", &paths.name())
         .option("--cluster-cidr", &pods.to_string())
-        .option("--service-cluster-ip-range", SERVICES)
+        .option("--service-cluster-ip-range", SERVICE_CIDR)
         .option("--allocate-node-cidrs", "false")
-        .file("--cluster-signing-cert-file", key("ca.crt"))
-        .file("--cluster-signing-key-file", key("ca.key"))
-        .file("--root-ca-file", key("ca.crt"))
-        .file(
+        .file_option("--cluster-signing-cert-file", key("ca.crt"))
+        .file_option("--cluster-signing-key-file", key("ca.key"))
+        .file_option("--root-ca-file", key("ca.crt"))
+        .file_option(
             "--service-account-private-key-file",
             key("service-account.key"),
         )
         .option("--use-service-account-credentials", "true")
-        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
+        .file_option("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
 }
 
 /// Returns a component that connects to the API server with the kubeconfig named after it.
-fn client(place: &Place, programs: &Path, name: &'static str) -> Component {
-    let kubeconfig = || place.keys().join(format!("{name}.kubeconfig"));
-    Component::new(MACHINE, name, programs.join(name))
-        .file("--kubeconfig", kubeconfig())
-        .file("--authentication-kubeconfig", kubeconfig())
-        .file("--authorization-kubeconfig", kubeconfig())
+fn api_client_component(paths: &ClusterPaths, bin_dir: &Path, name: &'static str) -> Component {
+    let kubeconfig = || paths.pki_dir().join(format!("{name}.kubeconfig"));
+    Component::new(MACHINE_NAME, name, bin_dir.join(name))
+        .file_option("--kubeconfig", kubeconfig())
+        .file_option("--authentication-kubeconfig", kubeconfig())
+        .file_option("--authorization-kubeconfig", kubeconfig())
         .option("--bind-address", "127.0.0.1")
         .option("--leader-elect", "false")
         .option("--profiling", "false")

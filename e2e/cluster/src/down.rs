@@ -4,68 +4,68 @@ use std::fs;
 
 use anyhow::{Context, Result, bail};
 
-use crate::lock::Lock;
-use crate::paths::Place;
-use crate::record::Records;
-use crate::topology::Shape;
+use crate::lock::FileLock;
+use crate::paths::ClusterPaths;
+use crate::record::ProcessTable;
+use crate::topology::ClusterTopology;
 use crate::{host, netns};
 
 /// Kills all cluster processes and removes the cluster's state. Succeeds if there is no cluster.
 ///
 /// Fails if a process cannot be killed or a resource cannot be removed.
-pub fn down(place: &Place) -> Result<()> {
-    if Shape::read(place)?.is_none() {
+pub fn down(paths: &ClusterPaths) -> Result<()> {
+    if ClusterTopology::read(paths)?.is_none() {
         return Ok(());
     }
-    let _lock = Lock::cluster(&place.state)?;
-    remove(place)
+    let _lock = FileLock::for_cluster(&paths.state)?;
+    down_locked(paths)
 }
 
 /// Tears down the cluster like [`down`]. The caller must hold the cluster lock.
-pub(crate) fn remove(place: &Place) -> Result<()> {
-    let Some(shape) = Shape::read(place)? else {
+pub(crate) fn down_locked(paths: &ClusterPaths) -> Result<()> {
+    let Some(topology) = ClusterTopology::read(paths)? else {
         return Ok(());
     };
-    let records = Records::read(&place.state)?;
+    let records = ProcessTable::read(&paths.state)?;
     // Killing a machine's init process kills its whole PID namespace, and init is the last process
     // to exit.
-    for process in records.all().iter().filter(|process| process.is_first()) {
+    for process in records.all().iter().filter(|process| process.is_init()) {
         process.kill()?;
     }
-    for process in records.all().iter().filter(|process| !process.is_first()) {
+    for process in records.all().iter().filter(|process| !process.is_init()) {
         process.kill()?;
     }
-    netns::take(place, &shape.machines())?;
-    host::remove_groups(place)?;
-    let mounts = mounts_below(place);
+    netns::unregister(paths, &topology.machine_names())?;
+    host::remove_cgroups(paths)?;
+    let mounts = mounts_under_state_dir(paths);
     if !mounts.is_empty() {
         bail!(
             "cannot remove the state directory because it still contains mounts: {}",
             mounts.join(", ")
         );
     }
-    fs::remove_dir_all(&place.state)
-        .with_context(|| format!("cannot remove {}", place.state.display()))
+    fs::remove_dir_all(&paths.state)
+        .with_context(|| format!("cannot remove {}", paths.state.display()))
 }
 
 /// Lists the cluster's state directory, mounts and cgroups that still exist on the host. Used to
 /// test that `down` cleans up.
-pub fn left(place: &Place) -> Vec<String> {
-    let mut left = Vec::new();
-    if place.state.exists() {
-        left.push(place.state.display().to_string());
+pub fn find_leftovers(paths: &ClusterPaths) -> Vec<String> {
+    let mut leftovers = Vec::new();
+    if paths.state.exists() {
+        leftovers.push(paths.state.display().to_string());
     }
-    left.extend(mounts_below(place));
-    left.extend(
-        host::groups_left(place)
+    leftovers.extend(mounts_under_state_dir(paths));
+    leftovers.extend(
+        host::remaining_cgroups(paths)
             .iter()
             .map(|path| path.display().to_string()),
     );
-    left
+    leftovers
 }
 
-fn mounts_below(place: &Place) -> Vec<String> {
-    let state = place.state.display().to_string();
+fn mounts_under_state_dir(paths: &ClusterPaths) -> Vec<String> {
+    let state = paths.state.display().to_string();
     fs::read_to_string("/proc/mounts")
         .unwrap_or_default()
         .lines()

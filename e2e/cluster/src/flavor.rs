@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Kind of deployment that the test cluster imitates. The pod network is configured separately.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Like {
+pub enum ClusterFlavor {
     /// A development cluster with short node names, one pod bridge per node and no policies.
     #[default]
     Plain,
@@ -16,10 +16,10 @@ pub enum Like {
     Hardened,
 }
 
-impl Like {
+impl ClusterFlavor {
     pub const ALL: [Self; 3] = [Self::Plain, Self::Cloud, Self::Hardened];
 
-    pub(crate) fn is_in_cloud(self) -> bool {
+    pub(crate) fn is_cloud(self) -> bool {
         self != Self::Plain
     }
 
@@ -33,12 +33,12 @@ impl Like {
     }
 }
 
-impl std::str::FromStr for Like {
+impl std::str::FromStr for ClusterFlavor {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        match Self::ALL.into_iter().find(|like| like.name() == text) {
-            Some(like) => Ok(like),
+        match Self::ALL.into_iter().find(|flavor| flavor.name() == text) {
+            Some(flavor) => Ok(flavor),
             None => bail!(
                 "unknown cluster flavor `{text}`; expected one of: {}",
                 Self::ALL.map(Self::name).join(", ")

@@ -8,45 +8,45 @@ use anyhow::{Context, Result};
 
 use crate::control_plane;
 use crate::machine::Machine;
-use crate::paths::Place;
-use crate::record::Records;
+use crate::paths::ClusterPaths;
+use crate::record::ProcessTable;
 
 /// Name of the port forwarder's process record and log file.
-pub(crate) const NAME: &str = "forward";
+pub(crate) const PROCESS_NAME: &str = "forward";
 
 /// Forwards connections to the API server until the process is killed.
-pub fn serve(place: &Place) -> Result<()> {
-    let records = Records::read(&place.state)?;
-    let control = Machine::find(&records, control_plane::MACHINE)
+pub fn serve(paths: &ClusterPaths) -> Result<()> {
+    let records = ProcessTable::read(&paths.state)?;
+    let control = Machine::find(&records, control_plane::MACHINE_NAME)
         .context("the control plane machine is not running")?;
-    let listener = TcpListener::bind(("127.0.0.1", place.port))
-        .with_context(|| format!("port {} of 127.0.0.1 is in use", place.port))?;
+    let listener = TcpListener::bind(("127.0.0.1", paths.port))
+        .with_context(|| format!("port {} of 127.0.0.1 is in use", paths.port))?;
     for connection in listener.incoming() {
-        let Ok(outside) = connection else { continue };
+        let Ok(client) = connection else { continue };
         let control = control.clone();
         std::thread::spawn(move || {
             // On error, close the client connection, as would happen if the API server exited.
-            let _ = join(&outside, &control);
-            let _ = outside.shutdown(Shutdown::Both);
+            let _ = proxy_connection(&client, &control);
+            let _ = client.shutdown(Shutdown::Both);
         });
     }
     Ok(())
 }
 
-fn join(outside: &TcpStream, control: &Machine) -> Result<()> {
-    let inside = control.in_network(|| Ok(TcpStream::connect("127.0.0.1:6443")?))?;
-    for stream in [outside, &inside] {
+fn proxy_connection(client: &TcpStream, control: &Machine) -> Result<()> {
+    let upstream = control.run_in_netns(|| Ok(TcpStream::connect("127.0.0.1:6443")?))?;
+    for stream in [client, &upstream] {
         stream.set_nodelay(true)?;
     }
     std::thread::scope(|scope| {
-        scope.spawn(|| pump(outside, &inside));
-        pump(&inside, outside);
+        scope.spawn(|| copy_until_eof(client, &upstream));
+        copy_until_eof(&upstream, client);
     });
     Ok(())
 }
 
 /// Copies `from` to `to` until EOF, then propagates the shutdown.
-fn pump(mut from: &TcpStream, mut to: &TcpStream) {
+fn copy_until_eof(mut from: &TcpStream, mut to: &TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);
     let _ = from.shutdown(Shutdown::Read);

@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
 
 use crate::files;
-use crate::paths::Place;
-use processes::find;
+use crate::paths::ClusterPaths;
+use processes::find_executable;
 
 /// Directory in which Debian installs the CNI plugins.
-pub(crate) const NETWORK_PLUGINS: &str = "/usr/lib/cni";
+pub(crate) const CNI_PLUGIN_DIR: &str = "/usr/lib/cni";
 /// Third-party binaries that must be installed on the host.
-const PROGRAMS: [&str; 13] = [
+const REQUIRED_BINARIES: [&str; 13] = [
     "cc",
     "containerd",
     "containerd-shim-runc-v2",
@@ -34,52 +34,53 @@ const PROGRAMS: [&str; 13] = [
 
 /// Checks that the host can run a cluster. The error lists every missing prerequisite with its
 /// remedy.
-pub fn check(place: &Place) -> Result<()> {
-    let mut faults = Vec::new();
+pub fn check_prerequisites(paths: &ClusterPaths) -> Result<()> {
+    let mut problems = Vec::new();
     if !geteuid().is_root() {
-        faults.push(
+        problems.push(
             "not root: the cluster needs root to create namespaces, mounts and cgroups".to_owned(),
         );
     }
-    let missing: Vec<&str> = PROGRAMS
+    let missing: Vec<&str> = REQUIRED_BINARIES
         .into_iter()
-        .filter(|program| find(program).is_none())
+        .filter(|program| find_executable(program).is_none())
         .collect();
     if !missing.is_empty() {
-        faults.push(format!(
+        problems.push(format!(
             "not installed: {}; run `xtask/setup --cluster`",
             missing.join(", ")
         ));
     }
     let plugins: Vec<&str> = ["bridge", "host-local", "loopback"]
         .into_iter()
-        .filter(|plugin| !Path::new(NETWORK_PLUGINS).join(plugin).is_file())
+        .filter(|plugin| !Path::new(CNI_PLUGIN_DIR).join(plugin).is_file())
         .collect();
     if !plugins.is_empty() {
-        faults.push(format!(
-            "CNI plugins {} not found in {NETWORK_PLUGINS}; run `xtask/setup --cluster`",
+        problems.push(format!(
+            "CNI plugins {} not found in {CNI_PLUGIN_DIR}; run `xtask/setup --cluster`",
             plugins.join(", ")
         ));
     }
     if !Path::new("/dev/net/tun").exists() {
-        faults.push("/dev/net/tun does not exist: group members need it (modprobe tun)".to_owned());
+        problems
+            .push("/dev/net/tun does not exist: group members need it (modprobe tun)".to_owned());
     }
     if !Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables").exists() {
-        faults.push(
+        problems.push(
             "the kernel's br_netfilter is missing: Services would not work between pods on the same node (modprobe br_netfilter)"
                 .to_owned(),
         );
     }
-    if controllers().is_empty() {
-        faults.push("no cgroups are mounted under /sys/fs/cgroup".to_owned());
+    if cgroup_roots().is_empty() {
+        problems.push("no cgroups are mounted under /sys/fs/cgroup".to_owned());
     }
-    if place.state == Path::new("/") || place.state.parent().is_none() {
-        faults.push(
+    if paths.state == Path::new("/") || paths.state.parent().is_none() {
+        problems.push(
             "GETVPN_CLUSTER_DIR must not be the root directory: `down` removes it".to_owned(),
         );
     }
-    if !faults.is_empty() {
-        bail!("a cluster cannot run here:\n  {}", faults.join("\n  "));
+    if !problems.is_empty() {
+        bail!("a cluster cannot run here:\n  {}", problems.join("\n  "));
     }
     Ok(())
 }
@@ -94,20 +95,20 @@ pub(crate) fn check_port(port: u16) -> Result<()> {
 }
 
 /// Returns whether the host uses the unified cgroup v2 hierarchy.
-pub(crate) fn unified() -> bool {
+pub(crate) fn is_cgroup_v2() -> bool {
     Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
 }
 
 /// Returns a node's cgroup path in the form that the kubelet expects.
-pub(crate) fn group(place: &Place, node: &str) -> String {
-    format!("/{}/{node}", place.name())
+pub(crate) fn node_cgroup(paths: &ClusterPaths, node: &str) -> String {
+    format!("/{}/{node}", paths.name())
 }
 
 /// Creates a node's cgroup in every hierarchy.
-pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
-    for root in controllers() {
+pub(crate) fn create_cgroup(paths: &ClusterPaths, node: &str) -> Result<()> {
+    for root in cgroup_roots() {
         let mut path = root.clone();
-        for part in [place.name().as_str(), node] {
+        for part in [paths.name().as_str(), node] {
             path = path.join(part);
             match fs::create_dir(&path) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => {
@@ -128,7 +129,7 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
             for file in ["cpuset.cpus", "cpuset.mems"] {
                 if let Some(parent) = path.parent()
                     && path.join(file).exists()
-                    && !unified()
+                    && !is_cgroup_v2()
                 {
                     let text = fs::read_to_string(parent.join(file)).unwrap_or_default();
                     fs::write(path.join(file), text.trim())
@@ -141,29 +142,29 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
 }
 
 /// Removes all of the cluster's cgroups.
-pub(crate) fn remove_groups(place: &Place) -> Result<()> {
-    for root in controllers() {
-        remove_tree(&root.join(place.name()))?;
+pub(crate) fn remove_cgroups(paths: &ClusterPaths) -> Result<()> {
+    for root in cgroup_roots() {
+        remove_cgroup_tree(&root.join(paths.name()))?;
     }
     Ok(())
 }
 
 /// Returns the cluster's cgroups that still exist.
-pub(crate) fn groups_left(place: &Place) -> Vec<PathBuf> {
-    controllers()
+pub(crate) fn remaining_cgroups(paths: &ClusterPaths) -> Vec<PathBuf> {
+    cgroup_roots()
         .into_iter()
-        .map(|root| root.join(place.name()))
+        .map(|root| root.join(paths.name()))
         .filter(|path| path.exists())
         .collect()
 }
 
-fn remove_tree(group: &Path) -> Result<()> {
+fn remove_cgroup_tree(group: &Path) -> Result<()> {
     let Ok(entries) = fs::read_dir(group) else {
         return Ok(());
     };
     for entry in entries.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_tree(&entry.path())?;
+            remove_cgroup_tree(&entry.path())?;
         }
     }
     // Retry on `EBUSY`: the kernel releases a cgroup shortly after its last process exits.
@@ -173,14 +174,14 @@ fn remove_tree(group: &Path) -> Result<()> {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            done => return done.with_context(|| files::cannot("remove", group)),
+            done => return done.with_context(|| files::error_context("remove", group)),
         }
     }
     bail!("cannot remove cgroup {}: still in use", group.display())
 }
 
 /// Returns the cgroup mount points: one per controller with cgroup v1, a single one with v2.
-fn controllers() -> Vec<PathBuf> {
+fn cgroup_roots() -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let mut roots: Vec<PathBuf> = mounts
         .lines()

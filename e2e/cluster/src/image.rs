@@ -8,13 +8,13 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::files::{self, digest};
-use crate::tar::{Entry, Tree, compressed, pack};
+use crate::files::{self, sha256_hex};
+use crate::tar::{Entry, Tree, compress, pack};
 
 /// Fixed creation timestamp, which keeps images reproducible.
-const CREATED: &str = "1970-01-01T00:00:00Z";
+const CREATED_AT: &str = "1970-01-01T00:00:00Z";
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Contents and configuration of a single-layer container image.
 #[derive(Debug, Clone, Default)]
@@ -40,12 +40,12 @@ pub struct Image {
 
 /// Blobs and index entries of one image, ready to be added to an archive.
 #[derive(Debug, PartialEq, Eq)]
-struct Packed {
+struct PackedImage {
     blobs: Tree,
     digest: String,
-    listed: Value,
+    index_entry: Value,
     /// Entry in `manifest.json`, for tools that only read the legacy `docker save` format.
-    older: Value,
+    docker_manifest: Value,
 }
 
 /// Writes `images` to a single archive and returns their manifest digests.
@@ -54,13 +54,13 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     let index = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": packed.iter().map(|image| &image.listed).collect::<Vec<_>>(),
+        "manifests": packed.iter().map(|image| &image.index_entry).collect::<Vec<_>>(),
     });
-    let older: Vec<&Value> = packed.iter().map(|image| &image.older).collect();
+    let docker_manifests: Vec<&Value> = packed.iter().map(|image| &image.docker_manifest).collect();
     let layout = br#"{"imageLayoutVersion":"1.0.0"}"#;
     let mut tree = Tree::from([
         blob("index.json", serde_json::to_vec(&index)?),
-        blob("manifest.json", serde_json::to_vec(&older)?),
+        blob("manifest.json", serde_json::to_vec(&docker_manifests)?),
         blob("oci-layout", layout.to_vec()),
     ]);
     let mut digests = Vec::new();
@@ -71,7 +71,7 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     if let Some(parent) = file.parent() {
         fs::create_dir_all(parent)?;
     }
-    files::replace(file, &pack(&tree)?)?;
+    files::write_atomic(file, &pack(&tree)?)?;
     Ok(digests)
 }
 
@@ -85,18 +85,18 @@ impl Image {
             .context("the archive contains no image")
     }
 
-    fn pack(&self) -> Result<Packed> {
+    fn pack(&self) -> Result<PackedImage> {
         let files = pack(&self.files)?;
-        let content = digest(&files);
+        let content = sha256_hex(&files);
         let (kind, layer) = if self.is_compressed {
-            ("tar+gzip", compressed(&files)?)
+            ("tar+gzip", compress(&files)?)
         } else {
             ("tar", files)
         };
         let config = serde_json::to_vec(&json!({
-            "architecture": self.architecture.unwrap_or_else(architecture),
+            "architecture": self.architecture.unwrap_or_else(host_architecture),
             "os": "linux",
-            "created": CREATED,
+            "created": CREATED_AT,
             "config": {
                 "Entrypoint": self.entry_point,
                 "Env": self.environment,
@@ -105,25 +105,25 @@ impl Image {
                 "Labels": self.labels,
             },
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{content}")]},
-            "history": [{"created": CREATED, "created_by": "cargo xtask images"}],
+            "history": [{"created": CREATED_AT, "created_by": "cargo xtask images"}],
         }))?;
-        let (layer_digest, config_digest) = (digest(&layer), digest(&config));
+        let (layer_digest, config_digest) = (sha256_hex(&layer), sha256_hex(&config));
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
-            "mediaType": MANIFEST,
+            "mediaType": MANIFEST_MEDIA_TYPE,
             "config": descriptor("application/vnd.oci.image.config.v1+json", &config, &config_digest),
             "layers": [descriptor(&format!("application/vnd.oci.image.layer.v1.{kind}"), &layer, &layer_digest)],
         }))?;
-        let manifest_digest = digest(&manifest);
-        let mut listed = descriptor(MANIFEST, &manifest, &manifest_digest);
-        listed["annotations"] = json!({
+        let manifest_digest = sha256_hex(&manifest);
+        let mut index_entry = descriptor(MANIFEST_MEDIA_TYPE, &manifest, &manifest_digest);
+        index_entry["annotations"] = json!({
             "io.containerd.image.name": self.reference,
             "org.opencontainers.image.ref.name": self.reference,
         });
         let path = |digest: &str| format!("blobs/sha256/{digest}");
-        Ok(Packed {
-            listed,
-            older: json!({
+        Ok(PackedImage {
+            index_entry,
+            docker_manifest: json!({
                 "Config": path(&config_digest),
                 "RepoTags": [self.reference],
                 "Layers": [path(&layer_digest)],
@@ -151,7 +151,7 @@ fn descriptor(kind: &str, content: &[u8], digest: &str) -> Value {
 }
 
 /// Returns the OCI name of the host's architecture.
-fn architecture() -> &'static str {
+fn host_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_content_gives_the_same_octets_and_digest() {
+    fn packing_is_reproducible() {
         let mut image = image();
         for is_compressed in [false, true] {
             image.is_compressed = is_compressed;
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_user_label_or_architecture_changes_the_digest() {
+    fn digest_depends_on_files_user_labels_and_architecture() {
         let first = image().pack().expect("packed").digest;
         let mut others = vec![image(), image(), image(), image()];
         others[0]

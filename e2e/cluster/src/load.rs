@@ -8,17 +8,17 @@ use anyhow::{Context, Result, bail};
 
 use crate::machine::Machine;
 use crate::node::CONTAINERD_SOCKET;
-use crate::paths::Place;
-use crate::record::Records;
-use crate::topology::Shape;
+use crate::paths::ClusterPaths;
+use crate::record::ProcessTable;
+use crate::topology::ClusterTopology;
 
 /// Loads an archive (OCI layout or `docker save`) into every node.
-pub fn load(place: &Place, archive: &Path) -> Result<()> {
-    let shape =
-        Shape::read(place)?.context("no cluster is running; run `cargo xtask cluster up`")?;
-    let records = Records::read(&place.state)?;
+pub fn load(paths: &ClusterPaths, archive: &Path) -> Result<()> {
+    let topology = ClusterTopology::read(paths)?
+        .context("no cluster is running; run `cargo xtask cluster up`")?;
+    let records = ProcessTable::read(&paths.state)?;
     std::thread::scope(|scope| {
-        let loads: Vec<_> = shape
+        let loads: Vec<_> = topology
             .nodes()
             .into_iter()
             .map(|node| {

@@ -5,24 +5,24 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-pub(crate) struct Lock(#[expect(dead_code, reason = "held, not read")] File);
+pub(crate) struct FileLock(#[expect(dead_code, reason = "held, not read")] File);
 
-impl Lock {
+impl FileLock {
     /// Locks the cluster's state directory, so that only one command uses it at a time.
-    pub(crate) fn cluster(state: &Path) -> Result<Self> {
+    pub(crate) fn for_cluster(state: &Path) -> Result<Self> {
         Self::acquire(&state.join("lock"), || {
             println!("waiting for another command to release the cluster lock");
         })
     }
 
     /// Acquires the lock. If it is already held, calls `on_blocked` once and then blocks.
-    pub(crate) fn acquire(file: &Path, waiting: impl FnOnce()) -> Result<Self> {
+    pub(crate) fn acquire(file: &Path, on_blocked: impl FnOnce()) -> Result<Self> {
         let context = || format!("cannot lock {}", file.display());
         let open = File::create(file).with_context(context)?;
         match open.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                waiting();
+                on_blocked();
                 open.lock().with_context(context)?;
             }
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
@@ -38,20 +38,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_waits_until_the_first_is_done() {
+    fn acquire_blocks_until_lock_is_released() {
         let file = std::env::temp_dir().join(format!("getvpn-lock-{}", std::process::id()));
-        let first = Lock::acquire(&file, || panic!("the lock should be free")).expect("lock");
-        let (told, waits) = channel();
+        let first = FileLock::acquire(&file, || panic!("the lock should be free")).expect("lock");
+        let (blocked_tx, blocked_rx) = channel();
         let path = file.clone();
         let second = std::thread::spawn(move || {
-            let lock = Lock::acquire(&path, || told.send(()).expect("send"));
+            let lock = FileLock::acquire(&path, || blocked_tx.send(()).expect("send"));
             lock.map(|_| std::time::Instant::now())
         });
-        waits.recv().expect("the second thread should block");
+        blocked_rx.recv().expect("the second thread should block");
         let released = std::time::Instant::now();
         drop(first);
-        let taken = second.join().expect("thread").expect("lock");
-        assert!(taken >= released);
+        let acquired = second.join().expect("thread").expect("lock");
+        assert!(acquired >= released);
         std::fs::remove_file(file).expect("removed");
     }
 }

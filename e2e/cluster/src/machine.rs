@@ -12,14 +12,14 @@ use anyhow::{Context, Result, bail};
 use nix::sched::{CloneFlags, setns};
 
 use crate::files;
-use crate::paths::Place;
-use crate::record::{FIRST, Process, Records};
-use processes::{ProcessRecord, run, tail_of};
+use crate::paths::ClusterPaths;
+use crate::record::{INIT_NAME, Process, ProcessTable};
+use processes::{ProcessRecord, run, tail_file};
 
 /// Shell script that sets up a machine inside the new namespaces.
-const SCRIPT: &str = include_str!("../machine.sh");
+const SETUP_SCRIPT: &str = include_str!("../machine.sh");
 /// Timeout for setting up a machine's namespaces and mounts.
-const START: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub struct Machine {
@@ -30,8 +30,8 @@ pub struct Machine {
 
 impl Machine {
     /// Returns the machine called `name` if it is running.
-    pub fn find(records: &Records, name: &str) -> Option<Self> {
-        let init = records.find(FIRST, Some(name))?;
+    pub fn find(records: &ProcessTable, name: &str) -> Option<Self> {
+        let init = records.find(INIT_NAME, Some(name))?;
         init.is_alive().then(|| Self {
             name: name.to_owned(),
             init: init.clone(),
@@ -41,37 +41,37 @@ impl Machine {
     /// Starts a machine with `init` as PID 1. The host directories in `visible` stay accessible at
     /// the same paths.
     pub(crate) fn start(
-        place: &Place,
-        records: &mut Records,
+        paths: &ClusterPaths,
+        records: &mut ProcessTable,
         name: &str,
         init: &Path,
         visible: &[&Path],
     ) -> Result<Self> {
-        let own = place.machine(name);
-        files::make_directory(&own)?;
-        let log = place.log(&format!("{name}-init"));
+        let machine_dir = paths.machine_dir(name);
+        files::create_dir_all(&machine_dir)?;
+        let log = paths.log_file(&format!("{name}-init"));
         let mut command = Command::new("setsid");
         command
             .args(["unshare", "--net", "--mount", "--pid", "--uts", "--ipc"])
             .args(["--propagation", "slave"])
             .args(["--fork", "--kill-child", "--mount-proc"])
-            .args(["sh", "-c", SCRIPT, "machine"])
+            .args(["sh", "-c", SETUP_SCRIPT, "machine"])
             .arg(init)
-            .arg(&own)
+            .arg(&machine_dir)
             .args(visible);
-        let starter = spawn(&mut command, &log)?;
+        let parent_pid = spawn(&mut command, &log)?;
         let program = fs::canonicalize(init)?;
         // The setup script execs the init binary once everything is mounted.
         let is_init =
             |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program);
-        let Some(pid) = wait_for_child(starter, is_init) else {
-            bail!("machine {name} failed to start: {}", tail_of(&log, 10));
+        let Some(pid) = wait_for_child(parent_pid, is_init) else {
+            bail!("machine {name} failed to start: {}", tail_file(&log, 10));
         };
         let machine = Self {
             name: name.to_owned(),
-            init: Process::of(FIRST, Some(name), pid)?,
+            init: Process::from_pid(INIT_NAME, Some(name), pid)?,
         };
-        records.put(machine.init.clone())?;
+        records.insert(machine.init.clone())?;
         run(machine.enter().args(["hostname", name]))?;
         Ok(machine)
     }
@@ -90,7 +90,7 @@ impl Machine {
     /// `log`.
     pub(crate) fn spawn(
         &self,
-        records: &mut Records,
+        records: &mut ProcessTable,
         log: &Path,
         name: &str,
         program: &Path,
@@ -105,31 +105,31 @@ impl Machine {
             .args(arguments)
             // Make Go binaries collect garbage less often, trading memory for CPU time.
             .env("GOGC", "300");
-        let starter = spawn(&mut command, log)?;
+        let parent_pid = spawn(&mut command, log)?;
         // Entering a PID namespace affects only child processes, so the program runs as a child of
         // `nsenter`.
-        let Some(pid) = wait_for_child(starter, |_| true) else {
-            bail!("{name} failed to start: {}", tail_of(log, 10));
+        let Some(pid) = wait_for_child(parent_pid, |_| true) else {
+            bail!("{name} failed to start: {}", tail_file(log, 10));
         };
-        let process = Process::of(name, Some(&self.name), pid)
-            .with_context(|| format!("{name}: {}", tail_of(log, 10)))?;
-        records.put(process)
+        let process = Process::from_pid(name, Some(&self.name), pid)
+            .with_context(|| format!("{name}: {}", tail_file(log, 10)))?;
+        records.insert(process)
     }
 
     /// Runs `action` on a thread in the machine's network namespace. Sockets opened by `action`
     /// stay in that namespace.
-    pub fn in_network<T: Send>(&self, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub fn run_in_netns<T: Send>(&self, action: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let namespace = self.network_namespace();
         let name = &self.name;
         std::thread::scope(|scope| {
-            let inside = scope.spawn(move || {
+            let thread = scope.spawn(move || {
                 let file = fs::File::open(&namespace)
                     .with_context(|| format!("cannot open {}", namespace.display()))?;
                 setns(file, CloneFlags::CLONE_NEWNET)
                     .with_context(|| format!("cannot enter the network namespace of {name}"))?;
-                act()
+                action()
             });
-            match inside.join() {
+            match thread.join() {
                 Ok(outcome) => outcome,
                 Err(panic) => std::panic::resume_unwind(panic),
             }
@@ -149,13 +149,13 @@ pub(crate) fn spawn(command: &mut Command, log: &Path) -> Result<i32> {
 
 /// Waits until the child of `parent_pid` satisfies `is_ready` and returns its PID. Returns `None`
 /// on timeout or if the parent exits first.
-fn wait_for_child(starter: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
-    let deadline = Instant::now() + START;
+fn wait_for_child(parent_pid: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        if let Some(pid) = only_child(starter).filter(|pid| is_ready(*pid)) {
+        if let Some(pid) = first_child(parent_pid).filter(|pid| is_ready(*pid)) {
             return Some(pid);
         }
-        if !ProcessRecord::of(starter)?.is_alive() || Instant::now() > deadline {
+        if !ProcessRecord::from_pid(parent_pid)?.is_alive() || Instant::now() > deadline {
             return None;
         }
         std::thread::sleep(Duration::from_millis(2));
@@ -163,7 +163,7 @@ fn wait_for_child(starter: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
 }
 
 /// Returns the PID of the first child of `pid`, if any.
-fn only_child(pid: i32) -> Option<i32> {
+fn first_child(pid: i32) -> Option<i32> {
     fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))
         .ok()?
         .split_whitespace()

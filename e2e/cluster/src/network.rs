@@ -15,20 +15,20 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::flavor::Like;
+use crate::flavor::ClusterFlavor;
 use crate::machine::Machine;
 use processes::run;
 
 /// IP address of the control plane machine.
-pub const CONTROL: Ipv4Addr = Ipv4Addr::new(10, 100, 0, 1);
+pub const CONTROL_PLANE_IP: Ipv4Addr = Ipv4Addr::new(10, 100, 0, 1);
 /// ClusterIP of the API server, the first address in the Service CIDR.
-pub const API_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
+pub const API_SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
 /// ClusterIP of the DNS Service.
-pub const DNS_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+pub const DNS_SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// Address range for Service ClusterIPs.
-pub const SERVICES: &str = "10.96.0.0/16";
+pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// Name of the bridge in the control plane machine that connects all machines.
-pub const WIRE: &str = "wire";
+pub const WIRE_BRIDGE: &str = "wire";
 
 /// The /16 pod CIDR, of which each node gets a /24. It is configurable because real clusters differ
 /// in their pod CIDR and in the source address of kubelet probes.
@@ -52,7 +52,7 @@ impl PodNetwork {
 
     /// Returns the last byte of a node's gateway address. Most CNI plugins use 1, but Cilium may
     /// use any value, so the default alternates to test both cases.
-    fn octet(self, node: u8) -> u8 {
+    fn gateway_host_byte(self, node: u8) -> u8 {
         let usual = if node.is_multiple_of(2) { 148 } else { 1 };
         self.node.unwrap_or(usual)
     }
@@ -80,15 +80,15 @@ impl std::str::FromStr for PodNetwork {
     fn from_str(text: &str) -> Result<Self> {
         let address = text.strip_suffix("/16");
         let address = address.and_then(|address| address.parse::<Ipv4Addr>().ok());
-        let octets = address.map(|address| address.octets());
-        let Some([first, second, 0, 0]) = octets else {
+        let bytes = address.map(|address| address.octets());
+        let Some([first, second, 0, 0]) = bytes else {
             anyhow::bail!("invalid pod network `{text}`: expected a /16, such as 192.168.0.0/16");
         };
         let prefix = [first, second];
         // Reject overlaps with the node network and the Service CIDR.
         ensure!(
             ![[10, 100], [10, 96]].contains(&prefix),
-            "pod network {text} is reserved: the cluster itself uses 10.100.0.0/24 and {SERVICES}"
+            "pod network {text} is reserved: the cluster itself uses 10.100.0.0/24 and {SERVICE_CIDR}"
         );
         Ok(Self { prefix, node: None })
     }
@@ -100,22 +100,22 @@ pub struct Node {
     /// Name of the node and of its machine.
     pub name: String,
     /// Name of the node's port on the `wire` bridge.
-    pub port: String,
+    pub bridge_port: String,
     /// The node's IP address on the `wire` bridge.
     pub address: Ipv4Addr,
     /// The node's pod subnet.
-    pub pods: String,
+    pub pod_cidr: String,
     /// The node's own address in its pod subnet.
     pub gateway: Ipv4Addr,
 }
 
 impl Node {
     /// Returns the node with the given 1-based number.
-    pub fn number(number: u8, pods: PodNetwork, like: Like) -> Self {
+    pub fn from_number(number: u8, pods: PodNetwork, flavor: ClusterFlavor) -> Self {
         let [first, second] = pods.prefix;
         let address = Ipv4Addr::new(10, 100, 0, 10 + number);
         let port = format!("node-{number}");
-        let name = if like.is_in_cloud() {
+        let name = if flavor.is_cloud() {
             let dashes = address.to_string().replace('.', "-");
             format!("ip-{dashes}.eu-central-1.compute.internal")
         } else {
@@ -123,23 +123,26 @@ impl Node {
         };
         Self {
             name,
-            port,
+            bridge_port: port,
             address,
-            pods: format!("{first}.{second}.{number}.0/24"),
-            gateway: Ipv4Addr::new(first, second, number, pods.octet(number)),
+            pod_cidr: format!("{first}.{second}.{number}.0/24"),
+            gateway: Ipv4Addr::new(first, second, number, pods.gateway_host_byte(number)),
         }
     }
 }
 
 /// Creates the `wire` bridge in the control plane machine.
-pub(crate) fn connect_control(control: &Machine) -> Result<()> {
+pub(crate) fn create_bridge(control: &Machine) -> Result<()> {
     ip(control, "link set lo up")?;
-    ip(control, &format!("link add {WIRE} type bridge"))?;
+    ip(control, &format!("link add {WIRE_BRIDGE} type bridge"))?;
     // Disable snooping so that multicast is flooded, because this network has no IGMP querier.
-    let flood = format!("link set {WIRE} type bridge mcast_snooping 0");
+    let flood = format!("link set {WIRE_BRIDGE} type bridge mcast_snooping 0");
     ip(control, &flood)?;
-    ip(control, &format!("address add {CONTROL}/24 dev {WIRE}"))?;
-    ip(control, &format!("link set {WIRE} up"))
+    ip(
+        control,
+        &format!("address add {CONTROL_PLANE_IP}/24 dev {WIRE_BRIDGE}"),
+    )?;
+    ip(control, &format!("link set {WIRE_BRIDGE} up"))
 }
 
 /// Connects a node to the `wire` bridge and adds the routes between pod subnets.
@@ -149,19 +152,30 @@ pub(crate) fn connect_node(
     node: &Node,
     all: &[Node],
 ) -> Result<()> {
-    let (port, address, pid) = (&node.port, node.address, machine.init.pid);
+    let (port, address, pid) = (&node.bridge_port, node.address, machine.init.pid);
     for line in [
         format!("link add {port} type veth peer name eth0 netns {pid}"),
-        format!("link set {port} master {WIRE} up"),
-        format!("route add {} via {address} onlink dev {WIRE}", node.pods),
+        format!("link set {port} master {WIRE_BRIDGE} up"),
+        format!(
+            "route add {} via {address} onlink dev {WIRE_BRIDGE}",
+            node.pod_cidr
+        ),
     ] {
         ip(control, &line)?;
     }
     ip(machine, "link set lo up")?;
     ip(machine, &format!("address add {address}/24 dev eth0"))?;
     ip(machine, "link set eth0 up")?;
-    ip(machine, &format!("route add default via {CONTROL}"))?;
-    for Node { pods, address, .. } in all.iter().filter(|other| *other != node) {
+    ip(
+        machine,
+        &format!("route add default via {CONTROL_PLANE_IP}"),
+    )?;
+    for Node {
+        pod_cidr: pods,
+        address,
+        ..
+    } in all.iter().filter(|other| *other != node)
+    {
         ip(machine, &format!("route add {pods} via {address}"))?;
     }
     // These sysctls are per network namespace.
@@ -175,14 +189,14 @@ pub(crate) fn connect_node(
 }
 
 /// Removes the bridge port and route that [`connect_node`] added to the control plane machine.
-pub(crate) fn unplug_node(control: &Machine, node: &Node) -> Result<()> {
-    ip(control, &format!("route delete {}", node.pods))?;
-    ip(control, &format!("link delete {}", node.port))
+pub(crate) fn disconnect_node(control: &Machine, node: &Node) -> Result<()> {
+    ip(control, &format!("route delete {}", node.pod_cidr))?;
+    ip(control, &format!("link delete {}", node.bridge_port))
 }
 
 /// Writes the node `resolv.conf` that kubelets pass to pods. The file is empty because there is no
 /// upstream DNS server.
-pub(crate) fn write_resolver(directory: &std::path::Path) -> Result<()> {
+pub(crate) fn write_resolv_conf(directory: &std::path::Path) -> Result<()> {
     fs::write(directory.join("resolv.conf"), "").context("cannot write resolv.conf")
 }
 
@@ -200,25 +214,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_share_a_pod_network_of_any_16_bits_that_the_cluster_does_not_use_itself() {
+    fn pod_network_accepts_any_unreserved_slash_16() {
         let pods: PodNetwork = "192.168.0.0/16".parse().expect("a network");
-        let node = Node::number(2, pods.with_gateway(148), Like::Plain);
-        assert_eq!(node.pods, "192.168.2.0/24");
+        let node = Node::from_number(2, pods.with_gateway(148), ClusterFlavor::Plain);
+        assert_eq!(node.pod_cidr, "192.168.2.0/24");
         assert_eq!(node.gateway, Ipv4Addr::new(192, 168, 2, 148));
         assert_eq!(pods.to_string(), "192.168.0.0/16");
-        let own = [1, 2].map(|number| Node::number(number, pods, Like::Cloud).gateway.octets()[3]);
+        let gateway_bytes = [1, 2].map(|number| {
+            Node::from_number(number, pods, ClusterFlavor::Cloud)
+                .gateway
+                .octets()[3]
+        });
         assert_eq!(
-            own,
+            gateway_bytes,
             [1, 148],
             "default gateways should vary, as they do between CNI plugins"
         );
-        for wrong in [
+        for invalid in [
             "192.168.0.0",
             "192.168.0.0/24",
             "192.168.1.0/16",
             "10.96.0.0/16",
         ] {
-            assert!(wrong.parse::<PodNetwork>().is_err(), "{wrong}");
+            assert!(invalid.parse::<PodNetwork>().is_err(), "{invalid}");
         }
     }
 }

@@ -10,69 +10,74 @@ use serde_json::{Value, json};
 
 use crate::component::Component;
 use crate::files;
-use crate::flavor::Like;
-use crate::host::{NETWORK_PLUGINS, group};
-use crate::network::{DNS_SERVICE, Node, PodNetwork};
-use crate::paths::Place;
-use crate::standard_images::PAUSE;
+use crate::flavor::ClusterFlavor;
+use crate::host::{CNI_PLUGIN_DIR, node_cgroup};
+use crate::network::{DNS_SERVICE_IP, Node, PodNetwork};
+use crate::paths::ClusterPaths;
+use crate::standard_images::PAUSE_IMAGE;
 
 /// Path of containerd's socket inside a node.
 pub(crate) const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// Writes a node's containerd, CNI, kubelet and kube-proxy configuration.
-pub(crate) fn write_files(place: &Place, node: &Node, pods: PodNetwork, like: Like) -> Result<()> {
-    let directory = configuration(place, node);
+pub(crate) fn write_config_files(
+    paths: &ClusterPaths,
+    node: &Node,
+    pods: PodNetwork,
+    flavor: ClusterFlavor,
+) -> Result<()> {
+    let directory = config_dir(paths, node);
     // `lib/cni` appears as `/var/lib/cni` inside the machine.
     let [networks, plugins] =
-        ["net.d", "bin"].map(|name| place.machine(&node.name).join("lib/cni").join(name));
-    for made in [&directory, &networks, &plugins] {
-        files::make_directory(made)?;
+        ["net.d", "bin"].map(|name| paths.machine_dir(&node.name).join("lib/cni").join(name));
+    for dir in [&directory, &networks, &plugins] {
+        files::create_dir_all(dir)?;
     }
     // Link the CNI plugins into a per-node directory, so that plugins installed later affect only
     // this node.
-    for plugin in fs::read_dir(NETWORK_PLUGINS)?.flatten() {
+    for plugin in fs::read_dir(CNI_PLUGIN_DIR)?.flatten() {
         let link = plugins.join(plugin.file_name());
         if !link.exists() {
             symlink(plugin.path(), &link)
                 .with_context(|| format!("cannot create {}", link.display()))?;
         }
     }
-    files::write(&directory.join("containerd.toml"), containerd_settings())?;
+    files::write(&directory.join("containerd.toml"), containerd_config())?;
     let write = |file: PathBuf, settings: Value| files::write(&file, format!("{settings:#}"));
-    write(networks.join("10-pods.conflist"), network(node, like))?;
-    let kubelet = kubelet_settings(place, node);
+    write(networks.join("10-pods.conflist"), cni_config(node, flavor))?;
+    let kubelet = kubelet_config(paths, node);
     write(directory.join("kubelet.yaml"), kubelet)?;
-    let proxy = proxy_settings(place, node, pods);
+    let proxy = kube_proxy_config(paths, node, pods);
     write(directory.join("kube-proxy.yaml"), proxy)
 }
 
 /// Returns a node's components in startup order.
-pub(crate) fn components(place: &Place, programs: &Path, node: &Node) -> Vec<Component> {
-    let directory = configuration(place, node);
-    let kubeconfig = place.keys().join(format!("{}.kubeconfig", node.name));
+pub(crate) fn components(paths: &ClusterPaths, bin_dir: &Path, node: &Node) -> Vec<Component> {
+    let directory = config_dir(paths, node);
+    let kubeconfig = paths.pki_dir().join(format!("{}.kubeconfig", node.name));
     vec![
         Component::new(&node.name, "containerd", "/usr/bin/containerd".into())
-            .file("--config", directory.join("containerd.toml"))
-            .socket(CONTAINERD_SOCKET, Duration::from_secs(30)),
-        Component::new(&node.name, "kube-proxy", programs.join("kube-proxy"))
-            .file("--config", directory.join("kube-proxy.yaml")),
-        Component::new(&node.name, "kubelet", programs.join("kubelet"))
-            .file("--config", directory.join("kubelet.yaml"))
-            .file("--kubeconfig", kubeconfig)
+            .file_option("--config", directory.join("containerd.toml"))
+            .with_ready_socket(CONTAINERD_SOCKET, Duration::from_secs(30)),
+        Component::new(&node.name, "kube-proxy", bin_dir.join("kube-proxy"))
+            .file_option("--config", directory.join("kube-proxy.yaml")),
+        Component::new(&node.name, "kubelet", bin_dir.join("kubelet"))
+            .file_option("--config", directory.join("kubelet.yaml"))
+            .file_option("--kubeconfig", kubeconfig)
             .option("--hostname-override", &node.name)
             .option("--node-ip", &node.address.to_string())
-            .ready("http://127.0.0.1:10248/healthz", Duration::from_secs(30))
+            .with_ready_url("http://127.0.0.1:10248/healthz", Duration::from_secs(30))
             // The kubelet may exit at first, because containerd listens before it has recovered its
             // containers.
-            .restarted(),
+            .with_restarts(),
     ]
 }
 
-fn configuration(place: &Place, node: &Node) -> PathBuf {
-    place.machine(&node.name).join("etc")
+fn config_dir(paths: &ClusterPaths, node: &Node) -> PathBuf {
+    paths.machine_dir(&node.name).join("etc")
 }
 
-fn containerd_settings() -> String {
+fn containerd_config() -> String {
     // Set `restrict_oom_score_adj`: lowering an OOM score needs `CAP_SYS_RESOURCE`, and without it
     // every pod sandbox would fail to start.
     format!(
@@ -85,7 +90,7 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
   address = "{CONTAINERD_SOCKET}"
 
 [plugins."io.containerd.grpc.v1.cri"]
-  sandbox_image = "{PAUSE}"
+  sandbox_image = "{PAUSE_IMAGE}"
   restrict_oom_score_adj = true
   # The defaults of newer releases: any user may ping and listen on ports below 1024.
   enable_unprivileged_icmp = true
@@ -103,8 +108,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
 
 /// Returns a node's CNI configuration: the `bridge` or `ptp` plugin, addresses from the node's pod
 /// subnet, and no NAT.
-fn network(node: &Node, like: Like) -> Value {
-    let mut plugin = if like.is_in_cloud() {
+fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
+    let mut plugin = if flavor.is_cloud() {
         json!({"type": "ptp", "ipam": {"routes": [{"dst": "0.0.0.0/0"}]}})
     } else {
         json!({
@@ -116,12 +121,12 @@ fn network(node: &Node, like: Like) -> Value {
     };
     plugin["ipMasq"] = json!(false);
     plugin["ipam"]["type"] = json!("host-local");
-    plugin["ipam"]["ranges"] = json!([[{"subnet": node.pods, "gateway": node.gateway}]]);
+    plugin["ipam"]["ranges"] = json!([[{"subnet": node.pod_cidr, "gateway": node.gateway}]]);
     json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin] })
 }
 
-fn kubelet_settings(place: &Place, node: &Node) -> Value {
-    let key = |name: &str| place.keys().join(name);
+fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
+    let key = |name: &str| paths.pki_dir().join(name);
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -133,8 +138,8 @@ fn kubelet_settings(place: &Place, node: &Node) -> Value {
         },
         "authorization": {"mode": "Webhook"},
         "cgroupDriver": "cgroupfs",
-        "cgroupRoot": group(place, &node.name),
-        "clusterDNS": [DNS_SERVICE],
+        "cgroupRoot": node_cgroup(paths, &node.name),
+        "clusterDNS": [DNS_SERVICE_IP],
         "clusterDomain": "cluster.local",
         "containerRuntimeEndpoint": format!("unix://{CONTAINERD_SOCKET}"),
         // Disable disk-pressure eviction, so that a developer's full disk does not evict test pods.
@@ -148,14 +153,14 @@ fn kubelet_settings(place: &Place, node: &Node) -> Value {
         "maxPods": 110,
         "oomScoreAdj": 0,
         "registerNode": true,
-        "resolvConf": place.state.join("resolv.conf"),
+        "resolvConf": paths.state.join("resolv.conf"),
         "tlsCertFile": key(&format!("{}-server.crt", node.name)),
         "tlsPrivateKeyFile": key(&format!("{}-server.key", node.name)),
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
     })
 }
 
-fn proxy_settings(place: &Place, node: &Node, pods: PodNetwork) -> Value {
+fn kube_proxy_config(paths: &ClusterPaths, node: &Node, pods: PodNetwork) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
@@ -163,7 +168,7 @@ fn proxy_settings(place: &Place, node: &Node, pods: PodNetwork) -> Value {
         "clusterCIDR": pods.to_string(),
         "hostnameOverride": node.name,
         "clientConnection": {
-            "kubeconfig": place.keys().join("kube-proxy.kubeconfig"),
+            "kubeconfig": paths.pki_dir().join("kube-proxy.kubeconfig"),
         },
         // Leave the conntrack table size alone, because it is a host-wide setting.
         "conntrack": {"maxPerCore": 0, "min": 0},

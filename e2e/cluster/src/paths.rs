@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 use crate::files;
 
 /// Loopback port range that is searched for a free API server port.
-const PORTS: std::ops::Range<u16> = 16_443..16_543;
+const API_PORT_RANGE: std::ops::Range<u16> = 16_443..16_543;
 
 /// Maximum length of a cluster name, which becomes part of netns and cgroup names.
-const NAME: usize = 24;
+const MAX_NAME_LEN: usize = 24;
 
 /// Metadata file that marks a directory as a cluster's state directory.
-const DESCRIPTION: &str = "cluster.json";
+const METADATA_FILE: &str = "cluster.json";
 
 #[derive(Deserialize)]
-struct Described {
+struct StoredPort {
     port: u16,
 }
 
 /// Directories and API server port of a test cluster.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct ClusterPaths {
     /// State directory with the cluster's keys, data, logs and process records. Removed by `down`.
     pub state: PathBuf,
     /// Cache directory for binaries and images. Survives `down` and `git clean`.
@@ -34,7 +34,7 @@ pub struct Place {
     pub port: u16,
 }
 
-impl Place {
+impl ClusterPaths {
     /// Reads the cluster's location from environment variables:
     ///
     /// * `GETVPN_CLUSTER_DIR` defaults to `/var/lib/getvpn-cluster`.
@@ -43,39 +43,39 @@ impl Place {
     ///
     /// Fails if a path is not absolute, the port is invalid or no port is free.
     pub fn from_environment() -> Result<Self> {
-        let state = directory("GETVPN_CLUSTER_DIR")?
+        let state = absolute_path_from_env("GETVPN_CLUSTER_DIR")?
             .unwrap_or_else(|| PathBuf::from("/var/lib/getvpn-cluster"));
-        let cache = match directory("GETVPN_CACHE")? {
+        let cache = match absolute_path_from_env("GETVPN_CACHE")? {
             Some(cache) => cache,
-            None => user_cache()?.join("getvpn"),
+            None => user_cache_dir()?.join("getvpn"),
         };
-        let mut place = Self {
+        let mut paths = Self {
             state,
             cache,
             port: 0,
         };
-        check_name(&place.name())?;
-        place.port = match std::env::var("GETVPN_CLUSTER_PORT") {
+        check_name(&paths.name())?;
+        paths.port = match std::env::var("GETVPN_CLUSTER_PORT") {
             Ok(text) => text
                 .parse()
                 .with_context(|| format!("GETVPN_CLUSTER_PORT: `{text}` is not a port"))?,
-            Err(_) => match place.description()? {
-                Some(Described { port }) => port,
+            Err(_) => match paths.read_metadata()? {
+                Some(StoredPort { port }) => port,
                 None => free_port()?,
             },
         };
-        Ok(place)
+        Ok(paths)
     }
 
     /// Reads `cluster.json`. Returns `None` if there is no cluster.
-    pub(crate) fn description<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        files::read_json(&self.state.join(DESCRIPTION))
+    pub(crate) fn read_metadata<T: DeserializeOwned>(&self) -> Result<Option<T>> {
+        files::read_json(&self.state.join(METADATA_FILE))
     }
 
     /// Writes `cluster.json`, which marks the directory as a cluster's state directory.
-    pub(crate) fn describe(&self, description: &impl Serialize) -> Result<()> {
-        let file = self.state.join(DESCRIPTION);
-        files::write(&file, serde_json::to_vec(description)?)
+    pub(crate) fn write_metadata(&self, metadata: &impl Serialize) -> Result<()> {
+        let file = self.state.join(METADATA_FILE);
+        files::write(&file, serde_json::to_vec(metadata)?)
     }
 
     /// Returns the cluster name, which is the last component of the state directory. Clusters with
@@ -92,51 +92,51 @@ impl Place {
         self.state.join("kubeconfig")
     }
 
-    pub fn keys(&self) -> PathBuf {
+    pub fn pki_dir(&self) -> PathBuf {
         self.state.join("pki")
     }
 
     /// Returns the directory that holds the components' logs.
-    pub fn logs(&self) -> PathBuf {
+    pub fn log_dir(&self) -> PathBuf {
         self.state.join("logs")
     }
 
     /// Returns the path of the log file for `program`.
-    pub fn log(&self, program: &str) -> PathBuf {
-        self.logs().join(format!("{program}.log"))
+    pub fn log_file(&self, program: &str) -> PathBuf {
+        self.log_dir().join(format!("{program}.log"))
     }
 
     /// Returns the state directory of the machine called `name`.
-    pub fn machine(&self, name: &str) -> PathBuf {
+    pub fn machine_dir(&self, name: &str) -> PathBuf {
         self.state.join(name)
     }
 
     /// Returns the cache directory for the artifact `name`, keyed by a hash of `inputs`.
-    pub(crate) fn cached(&self, name: &str, inputs: &[u8]) -> PathBuf {
-        let short = &files::digest(inputs)[..16];
+    pub(crate) fn cache_dir_for(&self, name: &str, inputs: &[u8]) -> PathBuf {
+        let short = &files::sha256_hex(inputs)[..16];
         self.cache.join("cluster").join(format!("{name}-{short}"))
     }
 
     /// Returns this crate's source directory, which holds the build inputs for the cluster
     /// binaries.
-    pub fn source() -> &'static Path {
+    pub fn source_dir() -> &'static Path {
         Path::new(env!("CARGO_MANIFEST_DIR"))
     }
 }
 
 fn check_name(name: &str) -> Result<()> {
-    let plain =
+    let is_valid_char =
         |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
-    if name.is_empty() || name.len() > NAME || !name.chars().all(plain) {
+    if name.is_empty() || name.len() > MAX_NAME_LEN || !name.chars().all(is_valid_char) {
         bail!(
-            "GETVPN_CLUSTER_DIR: the last path component, `{name}`, is the cluster's name and must be 1 to {NAME} characters from a-z, 0-9 and -"
+            "GETVPN_CLUSTER_DIR: the last path component, `{name}`, is the cluster's name and must be 1 to {MAX_NAME_LEN} characters from a-z, 0-9 and -"
         );
     }
     Ok(())
 }
 
 fn free_port() -> Result<u16> {
-    let (first, last) = (PORTS.start, PORTS.end - 1);
+    let (first, last) = (API_PORT_RANGE.start, API_PORT_RANGE.end - 1);
     (first..=last)
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .with_context(|| {
@@ -144,7 +144,7 @@ fn free_port() -> Result<u16> {
         })
 }
 
-fn directory(variable: &str) -> Result<Option<PathBuf>> {
+fn absolute_path_from_env(variable: &str) -> Result<Option<PathBuf>> {
     let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
@@ -155,8 +155,8 @@ fn directory(variable: &str) -> Result<Option<PathBuf>> {
     Ok(Some(path))
 }
 
-fn user_cache() -> Result<PathBuf> {
-    if let Some(cache) = directory("XDG_CACHE_HOME")? {
+fn user_cache_dir() -> Result<PathBuf> {
+    if let Some(cache) = absolute_path_from_env("XDG_CACHE_HOME")? {
         return Ok(cache);
     }
     let home = std::env::var_os("HOME")

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::files;
 
 /// Timeout for a process to exit after SIGKILL.
-const END: Duration = Duration::from_secs(120);
+const KILL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Name under which a machine's init process is recorded.
-pub(crate) const FIRST: &str = "init";
+pub(crate) const INIT_NAME: &str = "init";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,8 +31,8 @@ pub struct Process {
 
 impl Process {
     /// Creates a record for the running process `pid`.
-    pub fn of(name: &str, machine: Option<&str>, pid: i32) -> Result<Self> {
-        let record = ProcessRecord::of(pid);
+    pub fn from_pid(name: &str, machine: Option<&str>, pid: i32) -> Result<Self> {
+        let record = ProcessRecord::from_pid(pid);
         let record =
             record.with_context(|| format!("{name} (process {pid}) exited immediately"))?;
         Ok(Self {
@@ -51,8 +51,8 @@ impl Process {
     }
 
     /// Returns whether this is a machine's init process.
-    pub fn is_first(&self) -> bool {
-        self.name == FIRST
+    pub fn is_init(&self) -> bool {
+        self.name == INIT_NAME
     }
 
     /// Returns whether the process is running and not a zombie.
@@ -69,20 +69,20 @@ impl Process {
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
-        let gone = self.record().wait_gone(END);
+        let gone = self.record().wait_for_exit(KILL_TIMEOUT);
         gone.with_context(|| self.name.clone())
     }
 }
 
 /// List of the cluster's processes, persisted in the state directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Records {
+pub struct ProcessTable {
     #[serde(skip)]
     file: PathBuf,
     processes: Vec<Process>,
 }
 
-impl Records {
+impl ProcessTable {
     /// Reads the process table from the directory `state`. Returns an empty table if there is no
     /// cluster.
     pub fn read(state: &Path) -> Result<Self> {
@@ -104,11 +104,11 @@ impl Records {
     }
 
     /// Adds `process`, replacing any record with the same name and machine, and saves the table.
-    pub fn put(&mut self, process: Process) -> Result<()> {
+    pub fn insert(&mut self, process: Process) -> Result<()> {
         self.processes
             .retain(|old| old.name != process.name || old.machine != process.machine);
         self.processes.push(process);
-        files::replace(&self.file, &serde_json::to_vec_pretty(self)?)
+        files::write_atomic(&self.file, &serde_json::to_vec_pretty(self)?)
     }
 }
 
@@ -119,10 +119,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restarted_program_replaces_its_record_in_the_same_machine_only() {
+    fn insert_replaces_record_only_in_same_machine() {
         let directory = std::env::temp_dir().join(format!("getvpn-records-{}", std::process::id()));
         fs::create_dir_all(&directory).expect("directory");
-        let mut records = Records::read(&directory).expect("empty");
+        let mut records = ProcessTable::read(&directory).expect("empty");
         let process = |machine: &str, pid| Process {
             name: "kubelet".to_owned(),
             machine: Some(machine.to_owned()),
@@ -130,13 +130,13 @@ mod tests {
             start_time: 1,
         };
         for (machine, pid) in [("node-1", 1), ("node-2", 2), ("node-1", 3)] {
-            records.put(process(machine, pid)).expect("written");
+            records.insert(process(machine, pid)).expect("written");
         }
-        let again = Records::read(&directory).expect("written");
-        let pids: Vec<i32> = again.all().iter().map(|process| process.pid).collect();
+        let reloaded = ProcessTable::read(&directory).expect("written");
+        let pids: Vec<i32> = reloaded.all().iter().map(|process| process.pid).collect();
         assert_eq!(pids, [2, 3]);
         assert_eq!(
-            again.find("kubelet", Some("node-1")).map(|p| p.pid),
+            reloaded.find("kubelet", Some("node-1")).map(|p| p.pid),
             Some(3)
         );
         fs::remove_dir_all(directory).expect("removed");

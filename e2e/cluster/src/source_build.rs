@@ -15,18 +15,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::files;
-use crate::lock::Lock;
-use crate::paths::Place;
-use processes::{find, run, tail};
+use crate::lock::FileLock;
+use crate::paths::ClusterPaths;
+use processes::{find_executable, run, tail};
 
 /// Kubernetes version. Must match `go.mod`.
-pub(crate) const KUBERNETES: &str = "v1.34.4";
+pub(crate) const KUBERNETES_VERSION: &str = "v1.34.4";
 
 /// Minimum Go version, from the `go` directive in `go.mod`.
-const GO: (u32, u32) = (1, 25);
+const MIN_GO_VERSION: (u32, u32) = (1, 25);
 
 /// Interval between build progress messages.
-const REPORT: Duration = Duration::from_secs(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Source files that are hashed into the cache key.
 const SOURCES: &[&str] = &["go.mod", "go.sum", "coredns/main.go"];
@@ -44,63 +44,66 @@ const PACKAGES: &[&str] = &[
 ];
 
 /// Returns the cache directory for the built binaries, which may not exist yet.
-pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+pub(crate) fn output_dir(paths: &ClusterPaths) -> Result<PathBuf> {
     let mut inputs = Vec::new();
     for name in SOURCES {
-        let text = files::read(&Place::source().join(name))?;
+        let text = files::read(&ClusterPaths::source_dir().join(name))?;
         inputs.extend(text.len().to_be_bytes());
         inputs.extend(text);
     }
     inputs.extend(linker_flags().bytes());
     inputs.extend(std::env::consts::ARCH.bytes());
-    Ok(place.cached("programs", &inputs))
+    Ok(paths.cache_dir_for("programs", &inputs))
 }
 
 /// Builds the binaries unless they are cached, and returns their directory.
 ///
 /// Fails if Go is missing or too old. If the build fails, the error includes the tail of Go's
 /// output.
-pub(crate) fn build(place: &Place) -> Result<PathBuf> {
-    let directory = directory(place)?;
-    if is_whole(&directory) {
+pub(crate) fn build(paths: &ClusterPaths) -> Result<PathBuf> {
+    let directory = output_dir(paths)?;
+    if has_all_binaries(&directory) {
         return Ok(directory);
     }
-    let go = go()?;
-    let parent = place.cache.join("cluster");
-    files::make_directory(&parent)?;
-    let _lock = Lock::acquire(&parent.join("programs.lock"), || {
+    let go = find_go()?;
+    let parent = paths.cache.join("cluster");
+    files::create_dir_all(&parent)?;
+    let _lock = FileLock::acquire(&parent.join("programs.lock"), || {
         println!("waiting for another process to finish building Kubernetes");
     })?;
-    if is_whole(&directory) {
+    if has_all_binaries(&directory) {
         return Ok(directory);
     }
-    let part = parent.join("programs.part");
-    if part.exists() {
-        fs::remove_dir_all(&part)?;
+    let staging_dir = parent.join("programs.part");
+    if staging_dir.exists() {
+        fs::remove_dir_all(&staging_dir)?;
     }
-    fs::create_dir_all(&part)?;
-    compile(&go, &part)?;
-    fs::rename(&part, &directory)
+    fs::create_dir_all(&staging_dir)?;
+    compile(&go, &staging_dir)?;
+    fs::rename(&staging_dir, &directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
     Ok(directory)
 }
 
-fn is_whole(directory: &Path) -> bool {
+fn has_all_binaries(directory: &Path) -> bool {
     PACKAGES
         .iter()
-        .all(|package| directory.join(program_of(package)).is_file())
+        .all(|package| directory.join(binary_name(package)).is_file())
 }
 
-fn compile(go: &Path, into: &Path) -> Result<()> {
+fn compile(go: &Path, out_dir: &Path) -> Result<()> {
     let start = Instant::now();
-    let names: Vec<&str> = PACKAGES.iter().map(|package| program_of(package)).collect();
+    let names: Vec<&str> = PACKAGES
+        .iter()
+        .map(|package| binary_name(package))
+        .collect();
     println!(
         "Kubernetes: building {} (needed once; takes 10 to 20 minutes on two cores)",
         names.join(", ")
     );
-    run(settings(Command::new(go).args(["mod", "download"])))
+    run(configure_go(Command::new(go).args(["mod", "download"])))
         .context("cannot download the Go modules")?;
-    let list = run(settings(
+    let list = run(configure_go(
         Command::new(go).args(["list", "-deps"]).args(PACKAGES),
     ))?;
     let total = list.lines().count();
@@ -108,15 +111,15 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
         "Kubernetes: downloaded modules in {} s; {total} packages to compile",
         start.elapsed().as_secs()
     );
-    let mut child = settings(
+    let mut child = configure_go(
         Command::new(go)
             .args(["build", "-v", "-ldflags", &linker_flags(), "-o"])
-            .arg(format!("{}/", into.display()))
+            .arg(format!("{}/", out_dir.display()))
             .args(PACKAGES),
     )
     // Keep temporary files in the staging directory, so that the next build removes them if this
     // build is killed.
-    .env("GOTMPDIR", into)
+    .env("GOTMPDIR", out_dir)
     .stdin(Stdio::null())
     .stdout(Stdio::null())
     .stderr(Stdio::piped())
@@ -126,22 +129,22 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
     let reader = child.stderr.take().map(|errors| {
         let done = Arc::clone(&done);
         std::thread::spawn(move || {
-            let mut said = String::new();
+            let mut output = String::new();
             for line in BufReader::new(errors).lines().map_while(Result::ok) {
                 done.fetch_add(1, Ordering::Relaxed);
-                said.push_str(&line);
-                said.push('\n');
+                output.push_str(&line);
+                output.push('\n');
             }
-            said
+            output
         })
     });
-    let mut next = start + REPORT;
+    let mut next = start + PROGRESS_INTERVAL;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
         if Instant::now() > next {
-            next += REPORT;
+            next += PROGRESS_INTERVAL;
             println!(
                 "Kubernetes: {} s, {} of at most {total} packages compiled",
                 start.elapsed().as_secs(),
@@ -150,11 +153,11 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(100));
     };
-    let said = reader
+    let output = reader
         .and_then(|reader| reader.join().ok())
         .unwrap_or_default();
     if !status.success() {
-        bail!("failed to build Kubernetes:\n{}", tail(&said, 20));
+        bail!("failed to build Kubernetes:\n{}", tail(&output, 20));
     }
     println!("Kubernetes: built in {} s", start.elapsed().as_secs());
     Ok(())
@@ -162,7 +165,7 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
 
 fn linker_flags() -> String {
     let mut flags = "-s -w".to_owned();
-    let mut numbers = KUBERNETES.trim_start_matches('v').split('.');
+    let mut numbers = KUBERNETES_VERSION.trim_start_matches('v').split('.');
     let major = numbers.next().unwrap_or_default();
     let minor = numbers.next().unwrap_or_default();
     for package in [
@@ -170,7 +173,7 @@ fn linker_flags() -> String {
         "k8s.io/client-go/pkg/version",
     ] {
         flags.push_str(&format!(
-            " -X {package}.gitVersion={KUBERNETES} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
+            " -X {package}.gitVersion={KUBERNETES_VERSION} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
         ));
     }
     // Without these values, helm assumes an old Kubernetes version when offline and rejects the
@@ -188,40 +191,40 @@ fn linker_flags() -> String {
 }
 
 /// Configures a `go` command to build static, reproducible binaries.
-fn settings(command: &mut Command) -> &mut Command {
+fn configure_go(command: &mut Command) -> &mut Command {
     command
-        .current_dir(Place::source())
+        .current_dir(ClusterPaths::source_dir())
         .env("CGO_ENABLED", "0")
         .env("GOFLAGS", "-mod=readonly -trimpath -buildvcs=false")
         .env("GOWORK", "off")
 }
 
 /// Returns the name of the binary that a Go package builds.
-fn program_of(package: &str) -> &str {
+fn binary_name(package: &str) -> &str {
     package.rsplit('/').next().unwrap_or(package)
 }
 
-fn go() -> Result<PathBuf> {
-    let (major, minor) = GO;
+fn find_go() -> Result<PathBuf> {
+    let (major, minor) = MIN_GO_VERSION;
     let remedy = format!(
         "Put `micromamba` on the PATH to download Kubernetes, or Go {major}.{minor} or newer (https://go.dev/dl) to build it"
     );
-    let Some(go) = find("go") else {
+    let Some(go) = find_executable("go") else {
         bail!("Go is not installed. {remedy}");
     };
-    let said = run(Command::new(&go).args(["env", "GOVERSION"]))?;
-    match version(&said) {
-        Some(found) if found >= GO => Ok(go),
+    let output = run(Command::new(&go).args(["env", "GOVERSION"]))?;
+    match parse_go_version(&output) {
+        Some(found) if found >= MIN_GO_VERSION => Ok(go),
         _ => bail!(
             "{} has unsupported version {}. {remedy}",
             go.display(),
-            said.trim()
+            output.trim()
         ),
     }
 }
 
 /// Parses the major and minor version from a string such as `go1.26.8`.
-fn version(text: &str) -> Option<(u32, u32)> {
+fn parse_go_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.trim().strip_prefix("go")?.split('.');
     let mut next = || {
         let mut parts = numbers.next()?.split(|it: char| !it.is_ascii_digit());
@@ -235,29 +238,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_go_release_and_a_candidate_are_compared_by_number() {
-        assert_eq!(version("go1.26.8\n"), Some((1, 26)));
-        assert_eq!(version("go1.25rc1"), Some((1, 25)));
-        assert!(version("go1.9").expect("version") < GO);
-        assert_eq!(version("devel"), None);
+    fn parses_go_release_and_rc_versions() {
+        assert_eq!(parse_go_version("go1.26.8\n"), Some((1, 26)));
+        assert_eq!(parse_go_version("go1.25rc1"), Some((1, 25)));
+        assert!(parse_go_version("go1.9").expect("version") < MIN_GO_VERSION);
+        assert_eq!(parse_go_version("devel"), None);
     }
 
     #[test]
-    fn the_version_in_the_flags_is_the_one_that_the_module_requires() {
-        let module = fs::read_to_string(Place::source().join("go.mod")).expect("go.mod");
-        assert!(module.contains(&format!("k8s.io/kubernetes {KUBERNETES}")));
+    fn linker_flags_version_matches_go_mod() {
+        let module = fs::read_to_string(ClusterPaths::source_dir().join("go.mod")).expect("go.mod");
+        assert!(module.contains(&format!("k8s.io/kubernetes {KUBERNETES_VERSION}")));
         assert!(linker_flags().contains("gitMajor=1 -X k8s.io/component-base/version.gitMinor=34"));
     }
 
     #[test]
-    fn the_programs_have_a_directory_that_does_not_change_by_itself() {
-        let place = Place {
+    fn output_dir_is_deterministic() {
+        let paths = ClusterPaths {
             state: "/s".into(),
             cache: "/c".into(),
             port: 1,
         };
-        let named = directory(&place).expect("sources");
-        assert!(named.starts_with("/c/cluster"));
-        assert_eq!(directory(&place).expect("sources"), named);
+        let first = output_dir(&paths).expect("sources");
+        assert!(first.starts_with("/c/cluster"));
+        assert_eq!(output_dir(&paths).expect("sources"), first);
     }
 }

@@ -26,16 +26,16 @@ pub type Tree = BTreeMap<String, Entry>;
 pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
     let mut all: Tree = BTreeMap::new();
     for (path, entry) in tree {
-        let mut above = String::new();
+        let mut parent = String::new();
         for part in path.split('/') {
             if part.is_empty() || part == ".." || part == "." {
                 bail!("`{path}` is not a plain relative path");
             }
-            if !above.is_empty() {
-                all.entry(above.clone()).or_insert(Entry::Directory(0o755));
-                above.push('/');
+            if !parent.is_empty() {
+                all.entry(parent.clone()).or_insert(Entry::Directory(0o755));
+                parent.push('/');
             }
-            above.push_str(part);
+            parent.push_str(part);
         }
         all.insert(path.clone(), entry.clone());
     }
@@ -61,8 +61,8 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
         } else {
             path.clone()
         };
-        let unusable = || format!("`{path}` is too long for an archive");
-        header.set_path(name).with_context(unusable)?;
+        let too_long = || format!("`{path}` is too long for an archive");
+        header.set_path(name).with_context(too_long)?;
         header.set_cksum();
         archive.append(&header, content)?;
     }
@@ -70,7 +70,7 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
 }
 
 /// Compresses `content` with `gzip`, omitting the timestamp.
-pub fn compressed(content: &[u8]) -> Result<Vec<u8>> {
+pub fn compress(content: &[u8]) -> Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(content)?;
     Ok(encoder.finish()?)
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_lists_what_was_packed_and_the_order_of_insertion_does_not_matter() {
+    fn archive_is_readable_by_tar_and_independent_of_insertion_order() {
         let long = format!("{}/{}/program", "a".repeat(90), "b".repeat(60));
         let entries = [
             (
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_leaves_the_archive_is_refused() {
+    fn rejects_paths_that_escape_the_archive() {
         for path in ["/etc/passwd", "a/../../b", "./a", ""] {
             let tree = Tree::from([(path.to_owned(), Entry::Directory(0o755))]);
             assert!(pack(&tree).is_err(), "{path}");

@@ -9,23 +9,23 @@ use anyhow::{Context, Result, bail};
 
 use crate::binaries::{self, Versions};
 use crate::files;
-use crate::flavor::Like;
+use crate::flavor::ClusterFlavor;
 use crate::kubectl::kubectl;
-use crate::lock::Lock;
+use crate::lock::FileLock;
 use crate::machine::{Machine, spawn};
-use crate::network::{PodNetwork, connect_control, connect_node, unplug_node, write_resolver};
-use crate::paths::Place;
-use crate::record::{Process, Records};
-use crate::topology::Shape;
+use crate::network::{PodNetwork, connect_node, create_bridge, disconnect_node, write_resolv_conf};
+use crate::paths::ClusterPaths;
+use crate::record::{Process, ProcessTable};
+use crate::topology::ClusterTopology;
 use crate::{
     certificates, control_plane, down, forward, host, load, netns, node, standard_images, volumes,
 };
-use processes::{run, run_with_input, tail_of};
+use processes::{run, run_with_input, tail_file};
 
 /// Manifests applied to every new cluster.
-const BASE: &str = include_str!("../manifests/base.yaml");
+const BASE_MANIFESTS: &str = include_str!("../manifests/base.yaml");
 /// Timeout for the API server port forwarder to start listening.
-const FORWARD: Duration = Duration::from_secs(60);
+const FORWARDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for starting a cluster.
 #[derive(Debug)]
@@ -35,186 +35,205 @@ pub struct UpOptions {
     /// Pod network. If `None`, a running cluster keeps its current pod network.
     pub pods: Option<PodNetwork>,
     /// Cluster flavor. If `None`, a running cluster keeps its current flavor.
-    pub like: Option<Like>,
+    pub flavor: Option<ClusterFlavor>,
     /// Kubernetes and Helm versions for a new cluster. A running cluster keeps its versions.
     pub versions: Versions,
     /// Command line for the helper processes. With `forward` or `volumes` appended, it must call
     /// [`forward::serve`] or [`volumes::serve`] for the cluster named by its environment variables.
-    pub helper: Vec<PathBuf>,
+    pub helper_command: Vec<PathBuf>,
 }
 
 /// Starts the cluster, or only its missing components if it is already running.
 ///
 /// The error lists missing host prerequisites, or names the component that failed and includes its
 /// log tail.
-pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
-    host::check(place)?;
+pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
+    host::check_prerequisites(paths)?;
     if !(1..=9).contains(&options.nodes) {
         bail!("invalid node count {}: must be from 1 to 9", options.nodes);
     }
-    options.versions.install(place)?;
-    let pause = standard_images::pause_program(place)?;
+    options.versions.install(paths)?;
+    let pause = standard_images::build_pause_binary(paths)?;
 
-    let mut lock = own_directory(place)?;
-    let mut shape = Shape {
+    let mut lock = lock_state_dir(paths)?;
+    let mut topology = ClusterTopology {
         nodes: options.nodes,
-        port: place.port,
+        port: paths.port,
         pods: options.pods.unwrap_or_default(),
-        like: options.like.unwrap_or_default(),
+        like: options.flavor.unwrap_or_default(),
         versions: options.versions,
     };
-    if let Some(old) = Shape::read(place)? {
-        let records = Records::read(&place.state)?;
-        let whole = old
-            .machines()
+    if let Some(old) = ClusterTopology::read(paths)? {
+        let records = ProcessTable::read(&paths.state)?;
+        let all_running = old
+            .machine_names()
             .iter()
             .all(|name| Machine::find(&records, name).is_some());
-        if whole {
-            let refuse = |which: String| {
-                bail!("a cluster {which} is already running; run `cargo xtask cluster down` first")
+        if all_running {
+            let reject = |description: String| {
+                bail!(
+                    "a cluster {description} is already running; run `cargo xtask cluster down` first"
+                )
             };
-            if old.nodes != shape.nodes {
-                return refuse(format!("of {} nodes", old.nodes));
+            if old.nodes != topology.nodes {
+                return reject(format!("of {} nodes", old.nodes));
             }
             if options.pods.is_some_and(|pods| pods != old.pods) {
-                return refuse(format!("with pods in {}", old.pods));
+                return reject(format!("with pods in {}", old.pods));
             }
-            if options.like.is_some_and(|like| like != old.like) {
-                return refuse(format!("of flavor `{}`", old.like.name()));
+            if options.flavor.is_some_and(|flavor| flavor != old.like) {
+                return reject(format!("of flavor `{}`", old.like.name()));
             }
             if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
-                return refuse("of a newer version".to_owned());
+                return reject("of a newer version".to_owned());
             }
-            (shape.pods, shape.like, shape.versions) = (old.pods, old.like, old.versions);
+            (topology.pods, topology.like, topology.versions) = (old.pods, old.like, old.versions);
         } else {
             println!("removing the leftovers of a stopped cluster");
-            down::remove(place)?;
-            lock = own_directory(place)?;
+            down::down_locked(paths)?;
+            lock = lock_state_dir(paths)?;
         }
     }
     let start = Instant::now();
-    let mut records = Records::read(&place.state)?;
-    if Machine::find(&records, control_plane::MACHINE).is_none() {
-        prepare(place, shape)?;
-        machines(place, &mut records, shape)?;
-        said(start, "created machines and certificates");
+    let mut records = ProcessTable::read(&paths.state)?;
+    if Machine::find(&records, control_plane::MACHINE_NAME).is_none() {
+        prepare(paths, topology)?;
+        start_machines(paths, &mut records, topology)?;
+        print_progress(start, "created machines and certificates");
     }
-    forwarder(place, &mut records, options)?;
-    for name in shape.machines() {
-        programs_of(place, &mut records, shape, &name, start)?;
+    start_forwarder(paths, &mut records, options)?;
+    for name in topology.machine_names() {
+        start_components(paths, &mut records, topology, &name, start)?;
     }
-    let images =
-        standard_images::pack(place, &pause, &binaries::directory(place)?.join("coredns"))?;
+    let images = standard_images::pack(
+        paths,
+        &pause,
+        &binaries::cluster_bin_dir(paths)?.join("coredns"),
+    )?;
     for image in images {
-        load::load(place, &image)?;
+        load::load(paths, &image)?;
     }
-    nodes_ready(place, shape)?;
-    said(start, "every node is Ready");
-    let mut apply = kubectl(place)?;
+    wait_for_nodes(paths, topology)?;
+    print_progress(start, "every node is Ready");
+    let mut apply = kubectl(paths)?;
     apply.args(["apply", "--server-side", "--force-conflicts"]);
     apply.args(["--field-manager=getvpn-cluster", "-f", "-"]);
-    run_with_input(&mut apply, BASE)?;
-    run(kubectl(place)?
+    run_with_input(&mut apply, BASE_MANIFESTS)?;
+    run(kubectl(paths)?
         .args(["--namespace", "kube-system", "rollout", "status"])
         .args(["deployment/coredns", "--timeout=400s"]))?;
-    helper(place, &mut records, options, volumes::NAME)?;
-    said(start, "cluster DNS is ready");
+    start_helper(paths, &mut records, options, volumes::PROCESS_NAME)?;
+    print_progress(start, "cluster DNS is ready");
     drop(lock);
     Ok(())
 }
 
 /// Downloads or builds the cluster binaries to fill the cache.
-pub fn build(place: &Place, versions: Versions) -> Result<()> {
-    versions.install(place)?;
-    standard_images::pause_program(place)?;
+pub fn build(paths: &ClusterPaths, versions: Versions) -> Result<()> {
+    versions.install(paths)?;
+    standard_images::build_pause_binary(paths)?;
     Ok(())
 }
 
 /// Creates and locks the state directory. Fails if it already contains files that do not belong to
 /// a cluster.
-fn own_directory(place: &Place) -> Result<Lock> {
-    let state = &place.state;
-    let foreign = state.exists()
+fn lock_state_dir(paths: &ClusterPaths) -> Result<FileLock> {
+    let state = &paths.state;
+    let has_unrelated_files = state.exists()
         && !state.join("lock").exists()
         && fs::read_dir(state)
             .with_context(|| format!("cannot read {}", state.display()))?
             .next()
             .is_some();
-    if foreign {
+    if has_unrelated_files {
         bail!(
             "{} contains files that do not belong to a cluster: set GETVPN_CLUSTER_DIR to another directory",
             state.display()
         );
     }
-    files::make_directory(state)?;
-    Lock::cluster(state)
+    files::create_dir_all(state)?;
+    FileLock::for_cluster(state)
 }
 
-fn prepare(place: &Place, shape: Shape) -> Result<()> {
-    host::check_port(place.port)?;
-    netns::check(place, &shape.machines())?;
-    place.describe(&shape)?;
-    files::make_directory(&place.logs())?;
-    files::make_directory(&place.state.join("images"))?;
-    write_resolver(&place.state)?;
-    certificates::make(place, &shape.nodes())?;
-    control_plane::write_files(place)?;
-    for one in shape.nodes() {
-        node::write_files(place, &one, shape.pods, shape.like)?;
-        host::make_group(place, &one.name)?;
+fn prepare(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
+    host::check_port(paths.port)?;
+    netns::ensure_available(paths, &topology.machine_names())?;
+    paths.write_metadata(&topology)?;
+    files::create_dir_all(&paths.log_dir())?;
+    files::create_dir_all(&paths.state.join("images"))?;
+    write_resolv_conf(&paths.state)?;
+    certificates::generate(paths, &topology.nodes())?;
+    control_plane::write_config_files(paths)?;
+    for node in topology.nodes() {
+        node::write_config_files(paths, &node, topology.pods, topology.like)?;
+        host::create_cgroup(paths, &node.name)?;
     }
     Ok(())
 }
 
-fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
-    let control = machine(place, records, control_plane::MACHINE)?;
-    connect_control(&control)?;
-    let nodes = shape.nodes();
+fn start_machines(
+    paths: &ClusterPaths,
+    records: &mut ProcessTable,
+    topology: ClusterTopology,
+) -> Result<()> {
+    let control = start_machine(paths, records, control_plane::MACHINE_NAME)?;
+    create_bridge(&control)?;
+    let nodes = topology.nodes();
     for node in &nodes {
-        let machine = machine(place, records, &node.name)?;
+        let machine = start_machine(paths, records, &node.name)?;
         connect_node(&control, &machine, node, &nodes)?;
     }
     Ok(())
 }
 
-fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
-    let pause = standard_images::pause_program(place)?;
-    let programs = binaries::directory(place)?;
-    let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
-    let machine = Machine::start(place, records, name, &pause, &visible)?;
-    netns::give(place, &machine)?;
+fn start_machine(paths: &ClusterPaths, records: &mut ProcessTable, name: &str) -> Result<Machine> {
+    let pause = standard_images::build_pause_binary(paths)?;
+    let bin_dir = binaries::cluster_bin_dir(paths)?;
+    let visible = [&paths.state, pause.parent().unwrap_or(&pause), &bin_dir];
+    let machine = Machine::start(paths, records, name, &pause, &visible)?;
+    netns::register(paths, &machine)?;
     Ok(machine)
 }
 
 /// Simulates a power failure: kills a node, calls `while_down`, then restarts the node from its
 /// disk state. Returns once the kubelet is running.
-pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()> {
-    let _lock = own_directory(place)?;
-    let shape = Shape::read(place)?.context("no cluster is running")?;
-    let nodes = shape.nodes();
+pub fn reboot(paths: &ClusterPaths, name: &str, while_down: impl FnOnce()) -> Result<()> {
+    let _lock = lock_state_dir(paths)?;
+    let topology = ClusterTopology::read(paths)?.context("no cluster is running")?;
+    let nodes = topology.nodes();
     let node = nodes.iter().find(|node| node.name == name);
     let node = node.with_context(|| format!("there is no node {name}"))?;
-    let mut records = Records::read(&place.state)?;
+    let mut records = ProcessTable::read(&paths.state)?;
     let running = |name| {
         Machine::find(&records, name).with_context(|| format!("machine {name} is not running"))
     };
-    let control = running(control_plane::MACHINE)?;
-    unplug_node(&control, node)?;
+    let control = running(control_plane::MACHINE_NAME)?;
+    disconnect_node(&control, node)?;
     running(name)?.init.kill()?;
-    netns::take(place, std::slice::from_ref(&node.name))?;
-    meanwhile();
-    connect_node(&control, &machine(place, &mut records, name)?, node, &nodes)?;
-    programs_of(place, &mut records, shape, name, Instant::now())
+    netns::unregister(paths, std::slice::from_ref(&node.name))?;
+    while_down();
+    connect_node(
+        &control,
+        &start_machine(paths, &mut records, name)?,
+        node,
+        &nodes,
+    )?;
+    start_components(paths, &mut records, topology, name, Instant::now())
 }
 
 /// Starts a helper process on the host unless it is already running. Returns whether it was
 /// started.
-fn helper(place: &Place, records: &mut Records, options: &UpOptions, name: &str) -> Result<bool> {
+fn start_helper(
+    paths: &ClusterPaths,
+    records: &mut ProcessTable,
+    options: &UpOptions,
+    name: &str,
+) -> Result<bool> {
     if records.find(name, None).is_some_and(Process::is_alive) {
         return Ok(false);
     }
     let (program, arguments) = options
-        .helper
+        .helper_command
         .split_first()
         .context("the helper command is empty")?;
     let mut command = Command::new("setsid");
@@ -222,26 +241,30 @@ fn helper(place: &Place, records: &mut Records, options: &UpOptions, name: &str)
         .arg(program)
         .args(arguments)
         .arg(name)
-        .env("GETVPN_CLUSTER_DIR", &place.state)
-        .env("GETVPN_CACHE", &place.cache)
-        .env("GETVPN_CLUSTER_PORT", place.port.to_string());
-    let pid = spawn(&mut command, &place.log(name))?;
-    records.put(Process::of(name, None, pid)?)?;
+        .env("GETVPN_CLUSTER_DIR", &paths.state)
+        .env("GETVPN_CACHE", &paths.cache)
+        .env("GETVPN_CLUSTER_PORT", paths.port.to_string());
+    let pid = spawn(&mut command, &paths.log_file(name))?;
+    records.insert(Process::from_pid(name, None, pid)?)?;
     Ok(true)
 }
 
-fn forwarder(place: &Place, records: &mut Records, options: &UpOptions) -> Result<()> {
-    if !helper(place, records, options, forward::NAME)? {
+fn start_forwarder(
+    paths: &ClusterPaths,
+    records: &mut ProcessTable,
+    options: &UpOptions,
+) -> Result<()> {
+    if !start_helper(paths, records, options, forward::PROCESS_NAME)? {
         return Ok(());
     }
-    let deadline = Instant::now() + FORWARD;
-    while std::net::TcpStream::connect(("127.0.0.1", place.port)).is_err() {
+    let deadline = Instant::now() + FORWARDER_TIMEOUT;
+    while std::net::TcpStream::connect(("127.0.0.1", paths.port)).is_err() {
         if Instant::now() > deadline {
-            let log = place.log(forward::NAME);
+            let log = paths.log_file(forward::PROCESS_NAME);
             bail!(
                 "timed out waiting for the API server port forwarder: {}\n{}",
                 log.display(),
-                tail_of(&log, 5)
+                tail_file(&log, 5)
             );
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -249,45 +272,45 @@ fn forwarder(place: &Place, records: &mut Records, options: &UpOptions) -> Resul
     Ok(())
 }
 
-fn programs_of(
-    place: &Place,
-    records: &mut Records,
-    shape: Shape,
+fn start_components(
+    paths: &ClusterPaths,
+    records: &mut ProcessTable,
+    topology: ClusterTopology,
     name: &str,
     start: Instant,
 ) -> Result<()> {
     let machine =
         Machine::find(records, name).with_context(|| format!("machine {name} is not running"))?;
-    for component in shape.components(place)? {
+    for component in topology.components(paths)? {
         if component.machine == name {
-            let started = component.start(place, records, &machine)?;
-            component.wait(place, records, &machine)?;
+            let started = component.start(paths, records, &machine)?;
+            component.wait_until_ready(paths, records, &machine)?;
             if started {
-                said(start, &format!("{} is running", component.log_name()));
+                print_progress(start, &format!("{} is running", component.log_name()));
             }
         }
     }
     Ok(())
 }
 
-fn nodes_ready(place: &Place, shape: Shape) -> Result<()> {
-    for (node, zone) in shape.nodes().iter().zip(["a", "b", "c"].iter().cycle()) {
+fn wait_for_nodes(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
+    for (node, zone) in topology.nodes().iter().zip(["a", "b", "c"].iter().cycle()) {
         let name = format!("node/{}", node.name);
-        run(kubectl(place)?.args(["wait", "--for=create", "--timeout=300s", &name]))?;
+        run(kubectl(paths)?.args(["wait", "--for=create", "--timeout=300s", &name]))?;
         let ranges = format!(
             r#"{{"spec":{{"podCIDR":"{0}","podCIDRs":["{0}"]}}}}"#,
-            node.pods
+            node.pod_cidr
         );
-        run(kubectl(place)?.args(["patch", &name, "--patch", &ranges]))?;
-        run(kubectl(place)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;
-        if shape.like.is_in_cloud() {
+        run(kubectl(paths)?.args(["patch", &name, "--patch", &ranges]))?;
+        run(kubectl(paths)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;
+        if topology.like.is_cloud() {
             let zone = format!("topology.kubernetes.io/zone=eu-central-1{zone}");
-            run(kubectl(place)?.args(["label", "--overwrite", &name, &zone]))?;
+            run(kubectl(paths)?.args(["label", "--overwrite", &name, &zone]))?;
         }
     }
     Ok(())
 }
 
-fn said(start: Instant, what: &str) {
-    println!("{:>6.1} s  {what}", start.elapsed().as_secs_f64());
+fn print_progress(start: Instant, message: &str) {
+    println!("{:>6.1} s  {message}", start.elapsed().as_secs_f64());
 }

@@ -15,46 +15,54 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::kubectl::kubectl;
-use crate::paths::Place;
+use crate::paths::ClusterPaths;
 use processes::{run, run_with_input};
 
 /// Name of the provisioner's process record and log file.
-pub(crate) const NAME: &str = "volumes";
+pub(crate) const PROCESS_NAME: &str = "volumes";
 
 /// StorageClasses served by this provisioner. Must match `manifests/base.yaml`, as must
 /// `PROVISIONER`.
-const CLASSES: [&str; 2] = ["getvpn-local", "getvpn-local-expandable"];
+const STORAGE_CLASSES: [&str; 2] = ["getvpn-local", "getvpn-local-expandable"];
 const PROVISIONER: &str = "cluster.getvpn.dev/local";
 
 /// Delay before restarting a watch or retrying a failed operation.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum attempts per watch event. Retries are needed because a claim that failed to get a volume
 /// produces no further event.
-const TRIES: u32 = 20;
+const MAX_ATTEMPTS: u32 = 20;
 
 /// Runs the provisioner until the process is killed. Errors are logged and retried on the next
 /// event or watch, never returned.
-pub fn serve(place: &Place) -> Result<()> {
+pub fn serve(paths: &ClusterPaths) -> Result<()> {
     std::thread::scope(|scope| {
-        scope.spawn(|| follow(place, "persistentvolumeclaims", look_after));
-        follow(place, "persistentvolumes", reclaim);
+        scope.spawn(|| watch_forever(paths, "persistentvolumeclaims", reconcile_claim));
+        watch_forever(paths, "persistentvolumes", reclaim);
     });
     Ok(())
 }
 
 /// Calls `handler` for each existing object of `kind` and on every change, restarting the watch
 /// whenever it stops.
-fn follow(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) {
+fn watch_forever(
+    paths: &ClusterPaths,
+    kind: &str,
+    handler: fn(&ClusterPaths, &Value) -> Result<()>,
+) {
     loop {
-        if let Err(error) = watch(place, kind, act) {
+        if let Err(error) = watch(paths, kind, handler) {
             eprintln!("{kind}: {error:#}");
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 
-fn watch(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) -> Result<()> {
-    let mut child = kubectl(place)?
+fn watch(
+    paths: &ClusterPaths,
+    kind: &str,
+    handler: fn(&ClusterPaths, &Value) -> Result<()>,
+) -> Result<()> {
+    let mut child = kubectl(paths)?
         .args(["get", kind, "--all-namespaces", "--watch", "--output=json"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -66,12 +74,12 @@ fn watch(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) -> Re
         .context("cannot open kubectl's stdout")?;
     for object in serde_json::Deserializer::from_reader(BufReader::new(output)).into_iter() {
         let object: Value = object.context("cannot parse kubectl's output as JSON")?;
-        for _ in 0..TRIES {
-            let Err(error) = act(place, &object) else {
+        for _ in 0..MAX_ATTEMPTS {
+            let Err(error) = handler(paths, &object) else {
                 break;
             };
             eprintln!("{} {}: {error:#}", kind, object["metadata"]["name"]);
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
     }
     child.wait()?;
@@ -79,53 +87,62 @@ fn watch(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) -> Re
 }
 
 /// Provisions or expands the volume for `claim`.
-fn look_after(place: &Place, claim: &Value) -> Result<()> {
-    match larger(claim) {
-        Some(size) => grow(place, claim, size),
-        None => provide(place, claim),
+fn reconcile_claim(paths: &ClusterPaths, claim: &Value) -> Result<()> {
+    match requested_resize(claim) {
+        Some(size) => expand_volume(paths, claim, size),
+        None => provision(paths, claim),
     }
 }
 
 /// Returns the requested size of a bound claim if it differs from the current capacity. The API
 /// server has already checked that the StorageClass allows expansion.
-fn larger(claim: &Value) -> Option<&str> {
+fn requested_resize(claim: &Value) -> Option<&str> {
     let size = claim["spec"]["resources"]["requests"]["storage"].as_str()?;
-    let has = claim["status"]["capacity"]["storage"].as_str()?;
-    (is_of_ours(claim) && claim["status"]["phase"] == "Bound" && size != has).then_some(size)
+    let capacity = claim["status"]["capacity"]["storage"].as_str()?;
+    (uses_local_storage_class(claim) && claim["status"]["phase"] == "Bound" && size != capacity)
+        .then_some(size)
 }
 
 /// Expands a volume. A directory has no size limit, so only the recorded capacity needs updating.
-fn grow(place: &Place, claim: &Value, size: &str) -> Result<()> {
-    let (volume, meta) = (text(&claim["spec"]["volumeName"]), &claim["metadata"]);
+fn expand_volume(paths: &ClusterPaths, claim: &Value, size: &str) -> Result<()> {
+    let (volume, meta) = (
+        str_or_empty(&claim["spec"]["volumeName"]),
+        &claim["metadata"],
+    );
     let capacity = json!({ "capacity": { "storage": size } });
     let spec = json!({ "spec": capacity }).to_string();
-    run(kubectl(place)?.args(["patch", "persistentvolume", volume, "--patch", &spec]))?;
+    run(kubectl(paths)?.args(["patch", "persistentvolume", volume, "--patch", &spec]))?;
     let status = json!({ "status": capacity }).to_string();
-    run(kubectl(place)?
-        .args(["patch", "persistentvolumeclaim", text(&meta["name"])])
-        .args(["--namespace", text(&meta["namespace"])])
+    run(kubectl(paths)?
+        .args([
+            "patch",
+            "persistentvolumeclaim",
+            str_or_empty(&meta["name"]),
+        ])
+        .args(["--namespace", str_or_empty(&meta["namespace"])])
         .args(["--subresource=status", "--patch", &status]))?;
     Ok(())
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn is_of_ours(claim: &Value) -> bool {
+fn uses_local_storage_class(claim: &Value) -> bool {
     let class = claim["spec"]["storageClassName"].as_str();
-    class.is_some_and(|class| CLASSES.contains(&class))
+    class.is_some_and(|class| STORAGE_CLASSES.contains(&class))
 }
 
 /// Creates the PersistentVolume for a pending claim.
-fn provide(place: &Place, claim: &Value) -> Result<()> {
-    let Some(volume) = volume_for(place, claim) else {
+fn provision(paths: &ClusterPaths, claim: &Value) -> Result<()> {
+    let Some(volume) = volume_for(paths, claim) else {
         return Ok(());
     };
-    let directory = directory(place, text(&volume["metadata"]["name"]));
-    make(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    let directory = volume_dir(paths, str_or_empty(&volume["metadata"]["name"]));
+    create_volume_dir(&directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     match run_with_input(
-        kubectl(place)?.args(["create", "--validate=false", "-f", "-"]),
+        kubectl(paths)?.args(["create", "--validate=false", "-f", "-"]),
         &volume.to_string(),
     ) {
         // An earlier event for this unbound claim already created the volume.
@@ -136,7 +153,7 @@ fn provide(place: &Place, claim: &Value) -> Result<()> {
 
 /// Creates a volume's directory. An existing directory keeps its mode, which may have been set for
 /// a pod's `fsGroup`.
-fn make(directory: &Path) -> io::Result<()> {
+fn create_volume_dir(directory: &Path) -> io::Result<()> {
     if let Some(parent) = directory.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -149,13 +166,13 @@ fn make(directory: &Path) -> io::Result<()> {
 
 /// Builds the PersistentVolume for a pending claim. Returns `None` if the claim uses another
 /// StorageClass, is bound, is being deleted or has no node yet.
-fn volume_for(place: &Place, claim: &Value) -> Option<Value> {
+fn volume_for(paths: &ClusterPaths, claim: &Value) -> Option<Value> {
     let (meta, spec) = (&claim["metadata"], &claim["spec"]);
     let node = meta["annotations"]["volume.kubernetes.io/selected-node"].as_str()?;
-    let waits = is_of_ours(claim)
+    let is_pending = uses_local_storage_class(claim)
         && claim["status"]["phase"] == "Pending"
         && meta["deletionTimestamp"].is_null();
-    if !waits {
+    if !is_pending {
         return None;
     }
     let name = format!("pvc-{}", meta["uid"].as_str()?);
@@ -176,7 +193,7 @@ fn volume_for(place: &Place, claim: &Value) -> Option<Value> {
                 "name": meta["name"],
                 "uid": meta["uid"],
             },
-            "local": {"path": directory(place, &name)},
+            "local": {"path": volume_dir(paths, &name)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
                 {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]},
             ]}]}},
@@ -188,24 +205,24 @@ fn volume_for(place: &Place, claim: &Value) -> Option<Value> {
 }
 
 /// Deletes a released volume and its directory.
-fn reclaim(place: &Place, volume: &Value) -> Result<()> {
-    if !is_free(volume) {
+fn reclaim(paths: &ClusterPaths, volume: &Value) -> Result<()> {
+    if !is_reclaimable(volume) {
         return Ok(());
     }
-    let name = text(&volume["metadata"]["name"]);
-    let directory = directory(place, name);
+    let name = str_or_empty(&volume["metadata"]["name"]);
+    let directory = volume_dir(paths, name);
     if let Err(error) = fs::remove_dir_all(&directory)
         && error.kind() != std::io::ErrorKind::NotFound
     {
         return Err(error).with_context(|| format!("cannot remove {}", directory.display()));
     }
-    run(kubectl(place)?
+    run(kubectl(paths)?
         .args(["delete", "--wait=false", "--ignore-not-found"])
         .args(["persistentvolume", name]))?;
     Ok(())
 }
 
-fn is_free(volume: &Value) -> bool {
+fn is_reclaimable(volume: &Value) -> bool {
     let meta = &volume["metadata"];
     meta["annotations"]["pv.kubernetes.io/provisioned-by"] == PROVISIONER
         && volume["status"]["phase"] == "Released"
@@ -217,8 +234,8 @@ fn is_free(volume: &Value) -> bool {
             .is_some_and(|name| name.starts_with("pvc-") && !name.contains('/'))
 }
 
-fn directory(place: &Place, volume: &str) -> PathBuf {
-    place.state.join("volumes").join(volume)
+fn volume_dir(paths: &ClusterPaths, volume: &str) -> PathBuf {
+    paths.state.join("volumes").join(volume)
 }
 
 #[cfg(test)]
@@ -232,7 +249,7 @@ mod tests {
                 "annotations": {"volume.kubernetes.io/selected-node": "node-2"},
             },
             "spec": {
-                "storageClassName": CLASSES[0],
+                "storageClassName": STORAGE_CLASSES[0],
                 "accessModes": ["ReadWriteOnce"],
                 "resources": {"requests": {"storage": "1Gi"}},
             },
@@ -241,13 +258,13 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_with_a_node_gets_a_volume_of_its_size_on_that_node() {
-        let place = Place {
+    fn provisions_requested_size_on_selected_node() {
+        let paths = ClusterPaths {
             state: "/s".into(),
             cache: "/c".into(),
             port: 1,
         };
-        let volume = volume_for(&place, &claim()).expect("volume");
+        let volume = volume_for(&paths, &claim()).expect("volume");
         let spec = &volume["spec"];
         assert_eq!(spec["local"]["path"], "/s/volumes/pvc-u-1");
         assert_eq!(spec["capacity"]["storage"], "1Gi");
@@ -257,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_is_bound_or_going_or_foreign_or_without_a_node_gets_none() {
-        let place = Place {
+    fn skips_bound_deleted_unscheduled_and_other_class_claims() {
+        let paths = ClusterPaths {
             state: "/s".into(),
             cache: "/c".into(),
             port: 1,
@@ -274,30 +291,30 @@ mod tests {
                 Some(slot) => *slot = value,
                 None => claim["metadata"]["deletionTimestamp"] = value,
             }
-            assert_eq!(volume_for(&place, &claim), None, "{pointer}");
+            assert_eq!(volume_for(&paths, &claim), None, "{pointer}");
         }
     }
 
     #[test]
-    fn a_claim_grows_when_it_has_a_volume_and_asks_for_another_size() {
+    fn resizes_only_bound_claims_with_changed_size() {
         let mut claim = claim();
-        assert_eq!(larger(&claim), None);
+        assert_eq!(requested_resize(&claim), None);
         claim["status"] = json!({ "phase": "Bound", "capacity": { "storage": "1Gi" } });
-        assert_eq!(larger(&claim), None);
+        assert_eq!(requested_resize(&claim), None);
         claim["spec"]["resources"]["requests"]["storage"] = json!("2Gi");
-        assert_eq!(larger(&claim), Some("2Gi"));
+        assert_eq!(requested_resize(&claim), Some("2Gi"));
         claim["spec"]["storageClassName"] = json!("other");
-        assert_eq!(larger(&claim), None);
+        assert_eq!(requested_resize(&claim), None);
     }
 
     #[test]
-    fn only_a_released_volume_of_ours_is_removed() {
-        let ours = json!({
+    fn reclaims_only_released_volumes_of_this_provisioner() {
+        let released = json!({
             "metadata": {"name": "pvc-u-1", "annotations": {"pv.kubernetes.io/provisioned-by": PROVISIONER}},
             "spec": {"persistentVolumeReclaimPolicy": "Delete"},
             "status": {"phase": "Released"},
         });
-        assert!(is_free(&ours));
+        assert!(is_reclaimable(&released));
         for (pointer, value) in [
             ("/status/phase", "Bound"),
             (
@@ -307,9 +324,9 @@ mod tests {
             ("/spec/persistentVolumeReclaimPolicy", "Retain"),
             ("/metadata/name", "pvc-/../.."),
         ] {
-            let mut volume = ours.clone();
+            let mut volume = released.clone();
             *volume.pointer_mut(pointer).expect("field") = json!(value);
-            assert!(!is_free(&volume), "{pointer}");
+            assert!(!is_reclaimable(&volume), "{pointer}");
         }
     }
 }

@@ -13,11 +13,11 @@ pub(crate) fn page() -> String {
          | Cisco IOS | here | |\n\
          |---|---|---|\n",
     );
-    for known in EQUIVALENTS {
+    for equivalent in EQUIVALENTS {
         let _ = writeln!(
             text,
             "| `{}` | `{}` | {} |",
-            known.cisco, known.here, known.note
+            equivalent.cisco, equivalent.getvpn, equivalent.note
         );
     }
     text.push_str(

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use clap::{Arg, Command, CommandFactory};
 
 /// Returns the page name and clap definition of each binary.
-pub(crate) fn programs() -> Vec<(&'static str, Command)> {
+pub(crate) fn binaries() -> Vec<(&'static str, Command)> {
     vec![
         ("gm-sidecar", gm_sidecar::cli::Cli::command()),
         ("keyserver", keyserver::cli::Arguments::command()),
@@ -21,11 +21,11 @@ pub(crate) fn page(mut command: Command) -> String {
     let mut text = String::from(
         "<!-- Generated from the command line's definition by `cargo xtask generate`. Do not edit. -->\n\n",
     );
-    describe(&mut text, &command, &[], 1);
+    write_command(&mut text, &command, &[], 1);
     text
 }
 
-fn describe(text: &mut String, command: &Command, parents: &[&str], level: usize) {
+fn write_command(text: &mut String, command: &Command, parents: &[&str], level: usize) {
     let mut path = parents.to_vec();
     path.push(command.get_name());
     let heading = "#".repeat(level.min(4));
@@ -33,39 +33,41 @@ fn describe(text: &mut String, command: &Command, parents: &[&str], level: usize
     if let Some(about) = command.get_long_about().or_else(|| command.get_about()) {
         // clap strips the full stop from the first paragraph, so restore it.
         let about = about.to_string().replacen("\n\n", ". ", 1);
-        let _ = writeln!(text, "{}\n", escaped(&about));
+        let _ = writeln!(text, "{}\n", escape_markdown(&about));
     }
     let mut arguments: Vec<&Arg> = command
         .get_arguments()
-        .filter(|argument| !argument.is_hide_set() && is_own(command, argument, level))
+        .filter(|argument| {
+            !argument.is_hide_set() && should_list_argument(command, argument, level)
+        })
         .collect();
     arguments.sort_by_key(|argument| (argument.is_positional(), argument.get_id().to_string()));
     if !arguments.is_empty() {
         text.push_str("| Argument | Default | Meaning |\n|---|---|---|\n");
         for argument in arguments {
-            row(text, argument);
+            write_row(text, argument);
         }
         text.push('\n');
     }
-    if let Some(more) = command.get_after_help() {
-        let _ = writeln!(text, "```text\n{more}\n```\n");
+    if let Some(after_help) = command.get_after_help() {
+        let _ = writeln!(text, "```text\n{after_help}\n```\n");
     }
     for child in command.get_subcommands() {
         if !child.is_hide_set() && child.get_name() != "help" {
-            describe(text, child, &path, level + 1);
+            write_command(text, child, &path, level + 1);
         }
     }
 }
 
 /// Returns whether to list `argument` under `command`. Global arguments are listed only at the top
 /// level.
-fn is_own(command: &Command, argument: &Arg, level: usize) -> bool {
+fn should_list_argument(command: &Command, argument: &Arg, level: usize) -> bool {
     let id = argument.get_id().as_str();
-    let everywhere = argument.is_global_set() || matches!(id, "help" | "version");
-    !everywhere || (level == 1 && !matches!(id, "help" | "version")) && command.get_name() != "help"
+    let is_global = argument.is_global_set() || matches!(id, "help" | "version");
+    !is_global || (level == 1 && !matches!(id, "help" | "version")) && command.get_name() != "help"
 }
 
-fn row(text: &mut String, argument: &Arg) {
+fn write_row(text: &mut String, argument: &Arg) {
     let short = argument.get_short().map(|short| format!("-{short}"));
     let long = argument.get_long().map(|long| format!("--{long}"));
     let mut name = Vec::from_iter(short.into_iter().chain(long)).join(", ");
@@ -86,7 +88,7 @@ fn row(text: &mut String, argument: &Arg) {
     };
     let mut meaning = argument
         .get_help()
-        .map(|help| escaped(&help.to_string()))
+        .map(|help| escape_markdown(&help.to_string()))
         .unwrap_or_default();
     let choices: Vec<String> = argument
         .get_possible_values()
@@ -103,9 +105,8 @@ fn row(text: &mut String, argument: &Arg) {
     let _ = writeln!(text, "| `{name}` | {default} | {meaning} |");
 }
 
-fn escaped(words: &str) -> String {
-    words
-        .replace('|', "\\|")
+fn escape_markdown(text: &str) -> String {
+    text.replace('|', "\\|")
         .replace('<', "&lt;")
         .replace('\n', " ")
 }

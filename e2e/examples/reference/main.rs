@@ -17,7 +17,7 @@ fn main() -> anyhow::Result<()> {
     fs::write(reference.join("metrics.md"), metrics::page()?)?;
     fs::write(reference.join("messages.md"), messages::page())?;
     fs::write(reference.join("cisco-commands.md"), cisco::page())?;
-    for (name, command) in command_line::programs() {
+    for (name, command) in command_line::binaries() {
         let page = command_line::page(command);
         fs::write(reference.join(format!("cli-{name}.md")), page)?;
     }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use runtime::message::Message;
 
 /// Cisco messages that have no getvpn equivalent, each with the reason.
-const ABSENT: &[(&str, &str)] = &[
+const CISCO_ONLY_MESSAGES: &[(&str, &str)] = &[
     (
         "`GDOI_ON_OFF`, `GM_CM_ATTACH`, `GM_CM_DETACH`, `UNREGISTERED_INTERFACE`",
         "There is no crypto map to attach or detach. A member protects its interfaces for as long as it runs.",
@@ -49,21 +49,21 @@ pub(crate) fn page() -> String {
              |---|---|---|---|---|---|\n"
         );
         for message in messages {
-            row(&mut text, message);
+            write_row(&mut text, message);
         }
     }
     text.push_str("\n## Not here\n\n| On Cisco routers | Why not |\n|---|---|\n");
-    for (names, reason) in ABSENT {
+    for (names, reason) in CISCO_ONLY_MESSAGES {
         let _ = writeln!(text, "| {names} | {reason} |");
     }
     text
 }
 
-fn row(text: &mut String, message: &Message) {
+fn write_row(text: &mut String, message: &Message) {
     let Message {
         code,
         severity,
-        text: what,
+        text: description,
         advice,
         cisco,
         kubernetes,
@@ -71,6 +71,6 @@ fn row(text: &mut String, message: &Message) {
     } = message;
     let _ = writeln!(
         text,
-        "| `{code}` | {severity:?} | {what} | {advice} | {cisco} | {kubernetes} |"
+        "| `{code}` | {severity:?} | {description} | {advice} | {cisco} | {kubernetes} |"
     );
 }

@@ -27,13 +27,13 @@ pub(crate) fn page() -> Result<String> {
             "\n## {title}\n\n| Name | Kind | Labels | Meaning |\n|---|---|---|---|\n"
         );
         for (name, metric) in &metrics {
-            row(&mut text, name, metric);
+            write_row(&mut text, name, metric);
         }
     }
     Ok(text)
 }
 
-fn row(text: &mut String, name: &str, metric: &Metric) {
+fn write_row(text: &mut String, name: &str, metric: &Metric) {
     let labels: Vec<String> = metric
         .labels
         .iter()

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use gm_sidecar::control::report::{GroupReport, PacketReport, Report, TrafficKeyReport};
 use gm_sidecar::metrics::LatestReport;
-use keyserver::metrics::{GroupInfoLabel, GroupLabel, UseLabel};
-use keyserver::raft::transport::Exchanged;
+use keyserver::metrics::{CertificateLabel, GroupInfoLabel, GroupLabel};
+use keyserver::raft::transport::TrafficStats;
 use operator::metrics::{EnrolmentLabel, KindLabel};
 use prometheus_client::registry::Registry;
 use runtime::exposition::Format;
@@ -30,20 +30,20 @@ pub struct Metric {
 pub type Metrics = BTreeMap<String, Metric>;
 
 /// Returns the name of each binary and its metrics in the classic Prometheus text format.
-pub fn classic() -> Result<Vec<(&'static str, String)>> {
+pub fn render_classic_format() -> Result<Vec<(&'static str, String)>> {
     let all = [
         ("keyserver", key_server_registry()),
         ("gm-sidecar", Arc::new(member_registry())),
         ("operator", operator_registry()),
     ];
     all.into_iter()
-        .map(|(name, registry)| Ok((name, Format::Classic.write(&registry)?)))
+        .map(|(name, registry)| Ok((name, Format::Classic.encode(&registry)?)))
         .collect()
 }
 
 /// Returns the metrics that a key server exports.
 pub fn key_server() -> Result<Metrics> {
-    read(&key_server_registry())
+    collect_metrics(&key_server_registry())
 }
 
 fn key_server_registry() -> Arc<Registry> {
@@ -52,34 +52,34 @@ fn key_server_registry() -> Arc<Registry> {
         group: String::from("voice"),
     };
     metrics.observe_voters(Some((2, 1)));
-    metrics.observe_peers(&[(String::from("voice-ks-1"), Exchanged::default())]);
+    metrics.observe_peers(&[(String::from("voice-ks-1"), TrafficStats::default())]);
     let info = GroupInfoLabel {
         group: String::from("voice"),
         group_id: 7,
     };
     metrics.group_info.get_or_create(&info).set(1);
-    for figure in [
+    for gauge in [
         &metrics.members,
         &metrics.gdoi_members,
         &metrics.members_capacity,
         &metrics.sender_ids_free,
         &metrics.sender_ids_capacity,
     ] {
-        figure.get_or_create(&group).set(1);
+        gauge.get_or_create(&group).set(1);
     }
-    for figure in [&metrics.traffic_key_expiry, &metrics.next_rekey] {
-        figure.get_or_create(&group).set(1.0);
+    for gauge in [&metrics.traffic_key_expiry, &metrics.next_rekey] {
+        gauge.get_or_create(&group).set(1.0);
     }
-    let purpose = UseLabel { r#use: "ike" };
-    for figure in [&metrics.certificate_expiry, &metrics.certificate_renewal] {
-        figure.get_or_create(&purpose).set(1);
+    let purpose = CertificateLabel { r#use: "ike" };
+    for gauge in [&metrics.certificate_expiry, &metrics.certificate_renewal] {
+        gauge.get_or_create(&purpose).set(1);
     }
     registry
 }
 
 /// Returns the metrics that a group member exports.
 pub fn member() -> Result<Metrics> {
-    read(&member_registry())
+    collect_metrics(&member_registry())
 }
 
 fn member_registry() -> Registry {
@@ -99,7 +99,7 @@ fn member_registry() -> Registry {
 
 /// Returns the metrics that the operator exports.
 pub fn operator() -> Result<Metrics> {
-    read(&operator_registry())
+    collect_metrics(&operator_registry())
 }
 
 fn operator_registry() -> Arc<Registry> {
@@ -117,13 +117,13 @@ fn operator_registry() -> Arc<Registry> {
     registry
 }
 
-fn read(registry: &Registry) -> Result<Metrics> {
-    parse(&Format::OpenMetrics.write(registry)?)
+fn collect_metrics(registry: &Registry) -> Result<Metrics> {
+    parse(&Format::OpenMetrics.encode(registry)?)
 }
 
 /// Parses the OpenMetrics text format.
 fn parse(text: &str) -> Result<Metrics> {
-    let mut found = Metrics::new();
+    let mut metrics = Metrics::new();
     let mut current = String::new();
     let mut families: BTreeMap<String, Metric> = BTreeMap::new();
     for line in text.lines() {
@@ -144,7 +144,7 @@ fn parse(text: &str) -> Result<Metrics> {
             let family = families
                 .get_mut(&current)
                 .context("sample precedes the HELP line of its metric family")?;
-            let (name, labels) = sample(line);
+            let (name, labels) = parse_sample(line);
             family.series.insert(name);
             family
                 .labels
@@ -157,13 +157,13 @@ fn parse(text: &str) -> Result<Metrics> {
             "info" => format!("{name}_info"),
             _ => name,
         };
-        found.insert(name, family);
+        metrics.insert(name, family);
     }
-    Ok(found)
+    Ok(metrics)
 }
 
 /// Parses a sample line into its series name and label names.
-fn sample(line: &str) -> (String, Vec<String>) {
+fn parse_sample(line: &str) -> (String, Vec<String>) {
     let Some((name, rest)) = line.split_once('{') else {
         let name = line.split(' ').next().unwrap_or_default();
         return (name.to_owned(), Vec::new());
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_figure_is_read_with_its_labels_and_series() {
+    fn parses_labels_and_series_of_each_metric_type() {
         let found = parse(
             "# HELP a_b Counted.\n# TYPE a_b counter\na_b_total{x=\"1\",y=\"2\"} 3\n\
              # HELP h Timed.\n# TYPE h histogram\nh_sum{x=\"1\"} 1\nh_count{x=\"1\"} 1\nh_bucket{le=\"1\",x=\"1\"} 1\n# EOF\n",

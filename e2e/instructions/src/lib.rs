@@ -17,18 +17,22 @@ pub struct Case {
     /// The unit of work for which instructions are reported, such as "packet".
     pub unit: &'static str,
     /// The number of units of work in one iteration.
-    pub units: u64,
+    pub units_per_iteration: u64,
     /// A setup function that returns a closure running one iteration.
     pub prepare: fn() -> Box<dyn FnMut()>,
 }
 
 impl Case {
     /// Creates a case that does one unit of work per iteration.
-    fn single(name: &'static str, unit: &'static str, prepare: fn() -> Box<dyn FnMut()>) -> Self {
+    fn single_unit(
+        name: &'static str,
+        unit: &'static str,
+        prepare: fn() -> Box<dyn FnMut()>,
+    ) -> Self {
         Self {
             name,
             unit,
-            units: 1,
+            units_per_iteration: 1,
             prepare,
         }
     }

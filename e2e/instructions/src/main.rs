@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     match arguments.as_slice() {
         [list] if list == "list" => {
             for case in instructions::cases() {
-                println!("{}\t{}\t{}", case.name, case.unit, case.units);
+                println!("{}\t{}\t{}", case.name, case.unit, case.units_per_iteration);
             }
             ExitCode::SUCCESS
         }
@@ -20,29 +20,31 @@ fn main() -> ExitCode {
             timing::print();
             ExitCode::SUCCESS
         }
-        [name, times] => {
+        [name, iterations] => {
             let case = instructions::cases()
                 .into_iter()
                 .find(|case| case.name == name);
-            match (case, times.parse::<u32>()) {
-                (Some(case), Ok(times)) => {
+            match (case, iterations.parse::<u32>()) {
+                (Some(case), Ok(iterations)) => {
                     let mut work = (case.prepare)();
-                    for _ in 0..times {
+                    for _ in 0..iterations {
                         work();
                     }
                     ExitCode::SUCCESS
                 }
-                (None, _) => usage(&format!(
+                (None, _) => usage_error(&format!(
                     "no case is named {name:?}; see `instructions list`"
                 )),
-                (_, Err(_)) => usage(&format!("{times:?} is not a valid iteration count")),
+                (_, Err(_)) => {
+                    usage_error(&format!("{iterations:?} is not a valid iteration count"))
+                }
             }
         }
-        _ => usage("expected `list`, `time`, or a case name and an iteration count"),
+        _ => usage_error("expected `list`, `time`, or a case name and an iteration count"),
     }
 }
 
-fn usage(what: &str) -> ExitCode {
-    eprintln!("instructions: {what}");
+fn usage_error(message: &str) -> ExitCode {
+    eprintln!("instructions: {message}");
     ExitCode::from(2)
 }

@@ -9,18 +9,18 @@ use gikev2::crypto::prf::Prf;
 use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
-use gikev2::initiator::{self, Initiator, Purpose, RegistrationParameters};
+use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{self, Grant, GrantKeys, RekeyKey, RekeyKeyGrant, Responder};
 use gikev2::wire::{
-    AddressRange, Chain, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy,
-    IdType, Identification, KeyWrapId, Message, Payload, PortRange, RekeySaPolicy, RekeySpi,
+    AddressRange, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType,
+    Identification, KeyWrapId, Message, Payload, PayloadChain, PortRange, RekeySaPolicy, RekeySpi,
     SaPolicy, SequenceNumbersId, Spi, TrafficSelector, Transform,
 };
 use gikev2::{Entropy, Secret};
 
 use crate::Case;
 
-const GROUP: u32 = 1234;
+const GROUP_ID: u32 = 1234;
 /// SubjectPublicKeyInfo of the Ed25519 key of RFC 8032 §7.1 test 1.
 const AUTH_KEY: [u8; 44] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00, 0xd7, 0x5a, 0x98, 0x01,
@@ -31,24 +31,24 @@ const AUTH_KEY: [u8; 44] = [
 const ED25519: [u8; 7] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
 /// A deterministic pseudorandom generator that yields the same bytes in every run.
-pub(crate) struct Counted(pub(crate) u64);
+pub(crate) struct DeterministicEntropy(pub(crate) u64);
 
-impl Entropy for Counted {
+impl Entropy for DeterministicEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         for chunk in out.chunks_mut(8) {
             self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-            let octets = (self.0 ^ (self.0 >> 31)).to_be_bytes();
-            chunk.copy_from_slice(&octets[..chunk.len()]);
+            let bytes = (self.0 ^ (self.0 >> 31)).to_be_bytes();
+            chunk.copy_from_slice(&bytes[..chunk.len()]);
         }
     }
 }
 
-struct OneKey {
+struct SinglePsk {
     identity: Identification,
     key: Secret,
 }
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
         (identity == &self.identity).then_some(&self.key)
     }
@@ -65,7 +65,7 @@ fn shared_key() -> Secret {
 /// Returns a responder configuration with the pre-shared key of one member.
 pub(crate) fn responder_config() -> responder::Config {
     let mut config = responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
-    config.pre_shared_keys = Some(Box::new(OneKey {
+    config.pre_shared_keys = Some(Box::new(SinglePsk {
         identity: member_identity(),
         key: shared_key(),
     }));
@@ -73,16 +73,16 @@ pub(crate) fn responder_config() -> responder::Config {
 }
 
 /// Builds a group policy with a Rekey SA and `data_sa_count` data SAs.
-fn policy(data: u32) -> GroupSecurityAssociation {
-    let port = |address: [u8; 4]| TrafficSelector {
+fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
+    let udp_selector = |address: [u8; 4]| TrafficSelector {
         protocol: 17,
         ports: PortRange::single(848),
         addresses: AddressRange::single(IpAddr::V4(Ipv4Addr::from(address))),
     };
     let rekey = SaPolicy::Rekey(RekeySaPolicy {
         spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
-        source: port([192, 0, 2, 10]),
-        destination: port([239, 192, 0, 1]),
+        source: udp_selector([192, 0, 2, 10]),
+        destination: udp_selector([239, 192, 0, 1]),
         transforms: vec![
             Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
             Transform::key_wrap(KeyWrapId::KW_5649_256),
@@ -93,11 +93,11 @@ fn policy(data: u32) -> GroupSecurityAssociation {
         next_spis: Vec::new(),
         unknown: Vec::new(),
     });
-    let esp = |at: u32| {
+    let esp = |index: u32| {
         let mut policy = DataSaPolicy::esp(
-            Spi(0xc0ff_ee00 + at),
-            TrafficSelector::addresses(AddressRange::ANY_V4),
-            TrafficSelector::addresses(AddressRange::ANY_V4),
+            Spi(0xc0ff_ee00 + index),
+            TrafficSelector::from_addresses(AddressRange::ANY_V4),
+            TrafficSelector::from_addresses(AddressRange::ANY_V4),
             vec![
                 Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
                 Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -107,7 +107,9 @@ fn policy(data: u32) -> GroupSecurityAssociation {
         SaPolicy::Data(policy)
     };
     GroupSecurityAssociation {
-        policies: std::iter::once(rekey).chain((0..data).map(esp)).collect(),
+        policies: std::iter::once(rekey)
+            .chain((0..data_sa_count).map(esp))
+            .collect(),
         group_wide: Some(GroupWidePolicy {
             activation_delay_seconds: Some(10),
             deactivation_delay_seconds: Some(20),
@@ -135,49 +137,49 @@ fn grant() -> Grant {
 }
 
 /// A key server and its members, exchanging datagrams in memory without delay.
-struct World {
+struct RegistrationBench {
     now: Instant,
-    entropy: Counted,
+    entropy: DeterministicEntropy,
     server: Responder,
-    choice: KeyExchangeChoice,
-    members: u8,
+    key_exchange: KeyExchangeChoice,
+    member_count: u8,
 }
 
-impl World {
+impl RegistrationBench {
     const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 20, 0, 2)), 848);
 
     fn new(choice: KeyExchangeChoice) -> Self {
         let now = Instant::now();
-        let mut entropy = Counted(1);
+        let mut entropy = DeterministicEntropy(1);
         Self {
             now,
             server: Responder::new(responder_config(), now, &mut entropy),
             entropy,
-            choice,
-            members: 0,
+            key_exchange: choice,
+            member_count: 0,
         }
     }
 
     /// Runs one registration and returns the datagrams that the member sent.
     fn register(&mut self) -> Vec<Vec<u8>> {
-        self.members = self.members.wrapping_add(1);
-        let address = SocketAddr::from(([10, 1, 0, self.members], 848));
+        self.member_count = self.member_count.wrapping_add(1);
+        let address = SocketAddr::from(([10, 1, 0, self.member_count], 848));
         let mut config = initiator::Config::new(
             member_identity(),
             Credentials::PreSharedKey(shared_key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
-            Purpose::Registration(RegistrationParameters {
-                group: Identification::group(GROUP),
+            IkeSaPurpose::Registration(RegistrationParameters {
+                group: Identification::group(GROUP_ID),
                 capabilities: Vec::new(),
                 sender_ids: Some(1),
-                acknowledges: true,
+                supports_rekey_acks: true,
                 used_traffic_keys: Vec::new(),
             }),
         );
         // Pin the PRF with which the baseline instruction counts were recorded.
         config.proposals = vec![IkeProposal {
             prf: Prf::HmacSha256,
-            key_exchange: self.choice,
+            key_exchange: self.key_exchange,
         }];
         let (now, server, entropy) = (self.now, &mut self.server, &mut self.entropy);
         let mut member = Initiator::new(config, address, Self::SERVER, now, entropy);
@@ -210,23 +212,23 @@ impl World {
     }
 }
 
-fn registration(choice: KeyExchangeChoice) -> Box<dyn FnMut()> {
-    let mut world = World::new(choice);
+fn bench_registration(choice: KeyExchangeChoice) -> Box<dyn FnMut()> {
+    let mut bench = RegistrationBench::new(choice);
     Box::new(move || {
-        black_box(world.register());
+        black_box(bench.register());
     })
 }
 
-fn first_message() -> Box<dyn FnMut()> {
-    let datagrams = World::new(KeyExchangeChoice::X25519).register();
+fn bench_parse_ike_sa_init() -> Box<dyn FnMut()> {
+    let datagrams = RegistrationBench::new(KeyExchangeChoice::X25519).register();
     let first = datagrams.into_iter().next().expect("a datagram");
     Box::new(move || {
         black_box(Message::parse(black_box(&first)).expect("generated message parses"));
     })
 }
 
-fn group_policy() -> Box<dyn FnMut()> {
-    let chain = Chain::write(&[Payload::GroupSecurityAssociation(policy(8))])
+fn bench_parse_group_policy() -> Box<dyn FnMut()> {
+    let chain = PayloadChain::write(&[Payload::GroupSecurityAssociation(policy(8))])
         .expect("policy fits in a payload");
     Box::new(move || {
         black_box(black_box(&chain).parse().expect("generated payload parses"));
@@ -235,19 +237,19 @@ fn group_policy() -> Box<dyn FnMut()> {
 
 /// Returns the G-IKEv2 parsing and registration cases.
 pub fn cases() -> Vec<Case> {
-    let (case, both_ends) = (Case::single, "registration, both ends");
+    let (case, both_ends) = (Case::single_unit, "registration, both ends");
     vec![
-        case("parse-ike-sa-init", "message", first_message),
+        case("parse-ike-sa-init", "message", bench_parse_ike_sa_init),
         case(
             "parse-policy-of-eight-associations",
             "payload",
-            group_policy,
+            bench_parse_group_policy,
         ),
         case("registration-x25519", both_ends, || {
-            registration(KeyExchangeChoice::X25519)
+            bench_registration(KeyExchangeChoice::X25519)
         }),
         case("registration-hybrid", both_ends, || {
-            registration(KeyExchangeChoice::X25519MlKem768)
+            bench_registration(KeyExchangeChoice::X25519MlKem768)
         }),
     ]
 }

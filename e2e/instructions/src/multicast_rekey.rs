@@ -20,10 +20,10 @@ use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{AdminRequest, Config, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::{self, Command, CommandKey, Register};
-use keyserver_core::state::key_tree::JOIN_ENTROPY_OCTETS;
+use keyserver_core::state::key_tree::JOIN_ENTROPY_LEN;
 
 use crate::Case;
-use crate::messages::{Counted, responder_config};
+use crate::messages::{DeterministicEntropy, responder_config};
 
 const GROUP: &str = "branch";
 const GROUP_ID: u32 = 1234;
@@ -34,27 +34,27 @@ const SIGNING_KEY: [u8; 48] = [
     0x44, 0x49, 0xc5, 0x69, 0x7b, 0x32, 0x69, 0x19, 0x70, 0x3b, 0xac, 0x03, 0x1c, 0xae, 0x7f, 0x60,
 ];
 /// The simulated time between rekeys, long enough for each rekey to complete before the next.
-const PAUSE: Duration = Duration::from_secs(120);
+const REKEY_INTERVAL: Duration = Duration::from_secs(120);
 
 /// A primary key server with a simulated Raft log and no peers.
 struct Primary {
     server: KeyServer,
     now: Instant,
-    entropy: Counted,
-    index: u64,
-    datagrams: usize,
+    entropy: DeterministicEntropy,
+    log_index: u64,
+    datagrams_sent: usize,
 }
 
 impl Primary {
     fn new() -> Self {
         let now = Instant::now();
-        let mut entropy = Counted(1);
+        let mut entropy = DeterministicEntropy(1);
         let config = Config {
             name: "ks-0".to_owned(),
             addresses: vec![address().ip()],
             port: 848,
             fragment_size: 1_200,
-            ends_with_certificate: true,
+            enforce_certificate_expiry: true,
             responder: responder_config(),
         };
         let mut server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
@@ -63,10 +63,10 @@ impl Primary {
             server,
             now,
             entropy,
-            index: 0,
-            datagrams: 0,
+            log_index: 0,
+            datagrams_sent: 0,
         };
-        primary.put(policy());
+        primary.put_group(policy());
         primary
     }
 
@@ -76,7 +76,7 @@ impl Primary {
             primary.register(number);
         }
         // Advance time until the registrations cached for retransmitted requests have expired.
-        primary.wait(Duration::from_secs(3_600));
+        primary.advance_time(Duration::from_secs(3_600));
         let group = primary.server.state().group(GROUP_ID).expect("the group");
         assert_eq!(group.current_members().count(), count as usize);
         primary
@@ -85,31 +85,31 @@ impl Primary {
     /// Creates `count` additional groups and advances time until they have keys.
     fn add_groups(&mut self, count: u32) {
         for number in 1..=count {
-            self.put(GroupPolicy {
+            self.put_group(GroupPolicy {
                 name: format!("{GROUP}-{number}"),
                 group_id: GROUP_ID + number,
                 ..policy()
             });
         }
-        self.wait(PAUSE);
+        self.advance_time(REKEY_INTERVAL);
     }
 
-    fn put(&mut self, policy: GroupPolicy) {
+    fn put_group(&mut self, policy: GroupPolicy) {
         let policy = ValidatedPolicy::try_from(policy).expect("a valid policy");
-        self.ask(AdminRequest::PutGroup(Box::new(policy)));
+        self.send_admin_request(AdminRequest::PutGroup(Box::new(policy)));
     }
 
-    fn ask(&mut self, request: AdminRequest) {
+    fn send_admin_request(&mut self, request: AdminRequest) {
         self.server
             .handle_admin(self.now, request, &mut self.entropy)
             .expect("admin request is accepted");
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Registers a member, processes the resulting work and polls the next timeout.
-    fn admit(&mut self, number: u32) {
+    fn register_and_process(&mut self, number: u32) {
         self.register(number);
-        self.settle();
+        self.run_until_idle();
         black_box(self.server.poll_timeout(self.now));
     }
 
@@ -128,7 +128,7 @@ impl Primary {
             acknowledgement_key: SecretBytes::random(32, &mut self.entropy),
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, &mut self.entropy),
+            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, &mut self.entropy),
             key_server: "ks-0".to_owned(),
         };
         self.commit(&Command {
@@ -143,28 +143,28 @@ impl Primary {
     /// Encodes, decodes and applies `command` as the Raft log would, without storage or
     /// replication.
     fn commit(&mut self, command: &Command) {
-        let octets = command.encode().expect("a command");
-        let command = Command::decode(&octets).expect("a command");
-        self.index += 1;
+        let bytes = command.encode().expect("a command");
+        let command = Command::decode(&bytes).expect("a command");
+        self.log_index += 1;
         self.server
-            .handle_committed(self.now, self.index, &command, &mut self.entropy);
+            .handle_committed(self.now, self.log_index, &command, &mut self.entropy);
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
-            let mut rest = true;
+            let mut idle = true;
             while let Some(proposal) = self.server.poll_proposal() {
                 self.commit(&proposal.command);
-                rest = false;
+                idle = false;
             }
-            if let Some(index) = self.server.awaits_replication() {
+            if let Some(index) = self.server.pending_replication_index() {
                 self.server
                     .handle_replicated(self.now, index, &mut self.entropy);
-                rest = false;
+                idle = false;
             }
             while let Some(datagram) = self.server.poll_transmit() {
                 black_box(&datagram.payload);
-                self.datagrams += 1;
+                self.datagrams_sent += 1;
             }
             while let Some(event) = self.server.poll_audit() {
                 if let AuditEvent::SigningKeyNeeded { group_id, .. } = event {
@@ -173,35 +173,35 @@ impl Primary {
                     self.server
                         .handle_signing_key(self.now, group_id, label, key, &mut self.entropy)
                         .expect("a usable key");
-                    rest = false;
+                    idle = false;
                 }
             }
             while self.server.poll_admin().is_some() {}
-            if rest {
+            if idle {
                 return;
             }
         }
     }
 
     /// Advances simulated time in steps, so that pending rekey deliveries complete.
-    fn wait(&mut self, duration: Duration) {
+    fn advance_time(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.now < end {
             self.now += Duration::from_secs(10);
             self.server.handle_timeout(self.now, &mut self.entropy);
-            self.settle();
+            self.run_until_idle();
         }
     }
 
     fn rekey(&mut self) {
-        let before = self.datagrams;
-        self.ask(AdminRequest::Rekey {
+        let before = self.datagrams_sent;
+        self.send_admin_request(AdminRequest::Rekey {
             group: GROUP.to_owned(),
             replace: false,
             key_encryption_key: false,
         });
-        self.wait(PAUSE);
-        assert!(self.datagrams > before, "no rekey was sent");
+        self.advance_time(REKEY_INTERVAL);
+        assert!(self.datagrams_sent > before, "no rekey was sent");
     }
 }
 
@@ -253,31 +253,33 @@ fn policy() -> GroupPolicy {
     }
 }
 
-fn rekeys(members: u32) -> Box<dyn FnMut()> {
+fn bench_rekey(members: u32) -> Box<dyn FnMut()> {
     let mut primary = Primary::with_members(members);
     Box::new(move || primary.rekey())
 }
 
 /// Benchmarks registration with one group on a key server that has `other_groups` more groups.
-fn registrations(groups: u32) -> Box<dyn FnMut()> {
+fn bench_registration(other_groups: u32) -> Box<dyn FnMut()> {
     let mut primary = Primary::new();
-    primary.add_groups(groups);
+    primary.add_groups(other_groups);
     let mut numbers = 0..;
-    Box::new(move || primary.admit(numbers.next().unwrap_or_default()))
+    Box::new(move || primary.register_and_process(numbers.next().unwrap_or_default()))
 }
 
 /// Returns the key server scaling cases.
 pub fn cases() -> Vec<Case> {
-    let case = Case::single;
+    let case = Case::single_unit;
     let (rekey, registration) = ("rekey, key server", "registration, key server");
     vec![
-        case("multicast-rekey-to-1-member", rekey, || rekeys(1)),
-        case("multicast-rekey-to-5000-members", rekey, || rekeys(5_000)),
+        case("multicast-rekey-to-1-member", rekey, || bench_rekey(1)),
+        case("multicast-rekey-to-5000-members", rekey, || {
+            bench_rekey(5_000)
+        }),
         case("registration-beside-1-group", registration, || {
-            registrations(1)
+            bench_registration(1)
         }),
         case("registration-beside-100-groups", registration, || {
-            registrations(100)
+            bench_registration(100)
         }),
     ]
 }

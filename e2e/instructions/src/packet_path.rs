@@ -10,14 +10,15 @@ use gm_core::data_plane::{
     AntiReplay, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
 use gm_core::drop_reason::DropCounters;
-use gm_core::esp::aead::ICV;
+use gm_core::esp::aead::ICV_LEN;
 use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
-use gm_core::ip::flow::{Flow, number};
+use gm_core::ip::flow::{Flow, address_to_u128};
 use gm_core::ip::virtio::{Segmentation, VirtioHeader};
 use gm_core::sad::{
-    Carrier, Inbound, Installed, Outbound, Outcome, Outer, Registry, ReplayTable, Route, Sent,
+    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink,
+    ReplayTable, Route, SendOutcome,
 };
 use gm_core::spd::{AccessList, Action, AddressRange, Rule, Selector};
 
@@ -27,16 +28,16 @@ const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const DESTINATION: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 const LINK_MTU: u16 = 1500;
 /// The payload size of each segment in a GSO batch, in bytes.
-const SEGMENT: u16 = 1300;
+const SEGMENT_SIZE: u16 = 1300;
 /// The number of segments in a GSO batch.
-const TRAIN: u16 = 16;
+const SEGMENTS_PER_BATCH: u16 = 16;
 
 /// A no-op cipher that leaves the payload unchanged and accepts every ICV.
 pub struct NoCipher;
 
 impl PacketAead for NoCipher {
-    fn seal(&self, _: &[u8; 12], _: &[u8; 8], _: &mut [u8]) -> [u8; ICV] {
-        [0; ICV]
+    fn seal(&self, _: &[u8; 12], _: &[u8; 8], _: &mut [u8]) -> [u8; ICV_LEN] {
+        [0; ICV_LEN]
     }
 
     fn open(&self, _: &[u8; 12], _: &[u8; 8], _: &mut [u8]) -> Result<(), AuthenticationFailed> {
@@ -68,14 +69,14 @@ pub struct Features {
 
 /// All features enabled: 100 rules, seven SAs, time-based anti-replay and a replay bitmap per
 /// sender.
-pub const ALL: Features = Features {
+pub const ALL_FEATURES: Features = Features {
     rules: 100,
     other_associations: 6,
-    anti_replay: AntiReplay::time(Duration::from_secs(5)),
+    anti_replay: AntiReplay::with_time_window(Duration::from_secs(5)),
 };
 
 /// The baseline configuration: one rule, one SA and no anti-replay.
-pub const BARE: Features = Features {
+pub const BASELINE: Features = Features {
     rules: 0,
     other_associations: 0,
     anti_replay: AntiReplay::NONE,
@@ -83,7 +84,7 @@ pub const BARE: Features = Features {
 
 /// Returns [`BASELINE`] with `rules` non-matching rules before the matching rule.
 const fn with_rules(rules: u32) -> Features {
-    Features { rules, ..BARE }
+    Features { rules, ..BASELINE }
 }
 
 /// Builds a rule that protects traffic between addresses in `first..=last`.
@@ -101,14 +102,14 @@ fn rule(first: u32, last: u32) -> Rule {
 }
 
 /// Builds `non_matching` rules for unrelated networks, followed by a catch-all rule.
-fn rules(others: u32) -> Vec<Rule> {
-    (0..others)
-        .map(|at| rule(0xac10_0000 + (at << 8), 0xac10_00ff + (at << 8)))
+fn rules(non_matching: u32) -> Vec<Rule> {
+    (0..non_matching)
+        .map(|index| rule(0xac10_0000 + (index << 8), 0xac10_00ff + (index << 8)))
         .chain([rule(0, u32::MAX)])
         .collect()
 }
 
-fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
+fn build_data_plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
     let hour = Duration::from_secs(3600);
     let association = |spi: u32, key: u8, number: u16| {
         Arc::new(SecurityAssociation {
@@ -119,7 +120,7 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
             key: KeyMaterial::new(Algorithm::Aes256Gcm, &[key; 36]).expect("36 bytes"),
             sender_id_bits: 24,
             sender_ids: vec![SenderId(sender)],
-            volume: None,
+            byte_limit: None,
             activate_at: now,
             stop_sending_at: now + hour,
             delete_at: now + hour,
@@ -131,7 +132,7 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
         groups: vec![Group {
             group_id: 1,
             direction: Direction::Both,
-            other_list: None,
+            transition_rules: None,
             rules: rules(features.rules),
             pseudotime: Some(Pseudotime {
                 at: now,
@@ -147,38 +148,49 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
 }
 
 /// Installs the keys and rules for the member with Sender-ID `sender`.
-fn install(features: Features, sender: u32, now: Instant, ciphers: &dyn AeadProvider) -> Installed {
-    let plane = plane(&features, sender, now);
-    Installed::new(&plane, 1, LINK_MTU, &mut Registry::default(), ciphers)
-        .expect("data plane is valid")
+fn install(
+    features: Features,
+    sender: u32,
+    now: Instant,
+    ciphers: &dyn AeadProvider,
+) -> InstalledPlane {
+    let plane = build_data_plane(&features, sender, now);
+    InstalledPlane::new(
+        &plane,
+        1,
+        LINK_MTU,
+        &mut CounterRegistry::default(),
+        ciphers,
+    )
+    .expect("data plane is valid")
 }
 
 /// A carrier that discards all packets.
-struct Nowhere;
+struct NullCarrier;
 
-impl Carrier for Nowhere {
-    fn send(&mut self, _: &Route, train: &[u8], _: usize) -> Sent {
-        black_box(train);
-        Sent::Yes
+impl PacketSink for NullCarrier {
+    fn send(&mut self, _: &Route, batch: &[u8], _: usize) -> SendOutcome {
+        black_box(batch);
+        SendOutcome::Sent
     }
 
     fn reply(&mut self, _: &[u8]) {}
 }
 
 /// A carrier that records the last GSO batch sent.
-struct Last {
+struct RecordingCarrier {
     route: Option<Route>,
-    octets: Vec<u8>,
-    segment: usize,
+    bytes: Vec<u8>,
+    segment_size: usize,
 }
 
-impl Carrier for Last {
-    fn send(&mut self, route: &Route, train: &[u8], segment: usize) -> Sent {
+impl PacketSink for RecordingCarrier {
+    fn send(&mut self, route: &Route, batch: &[u8], segment_size: usize) -> SendOutcome {
         self.route = Some(*route);
-        self.octets.clear();
-        self.octets.extend_from_slice(train);
-        self.segment = segment;
-        Sent::Yes
+        self.bytes.clear();
+        self.bytes.extend_from_slice(batch);
+        self.segment_size = segment_size;
+        SendOutcome::Sent
     }
 
     fn reply(&mut self, _: &[u8]) {}
@@ -186,24 +198,24 @@ impl Carrier for Last {
 
 /// Builds the result of one TUN read: a TCP GSO packet of [`SEGMENTS_PER_BATCH`] segments if `gso`
 /// is set, otherwise a 64-byte UDP datagram.
-fn read(train: bool) -> Vec<u8> {
-    let payload = if train {
-        usize::from(SEGMENT * TRAIN)
+fn build_tun_frame(gso: bool) -> Vec<u8> {
+    let payload = if gso {
+        usize::from(SEGMENT_SIZE * SEGMENTS_PER_BATCH)
     } else {
         64
     };
-    let (protocol, transport) = if train { (6, 20) } else { (17, 8) };
+    let (protocol, transport) = if gso { (6, 20) } else { (17, 8) };
     let virtio = VirtioHeader {
         needs_checksum: true,
-        segmentation: if train {
+        segmentation: if gso {
             Segmentation::TcpV4
         } else {
             Segmentation::None
         },
         header_length: 20 + transport,
-        segment_size: if train { SEGMENT } else { 0 },
+        segment_size: if gso { SEGMENT_SIZE } else { 0 },
         checksum_start: 20,
-        checksum_offset: if train { 16 } else { 6 },
+        checksum_offset: if gso { 16 } else { 6 },
     };
     let length =
         u16::try_from(20 + usize::from(transport) + payload).expect("packet length fits in u16");
@@ -219,78 +231,78 @@ fn read(train: bool) -> Vec<u8> {
     let folded = (sum & 0xffff) + (sum >> 16);
     packet[10..12].copy_from_slice(&(!(folded as u16)).to_be_bytes());
     packet.extend([0x13, 0x88, 0x13, 0x89]);
-    if train {
+    if gso {
         packet.extend([0, 0, 3, 0xe8, 0, 0, 0, 9, 0x50, 0x10, 0x20, 0, 0, 0, 0, 0]);
     } else {
         packet.extend([0, 72, 0, 0]);
     }
     packet.resize(20 + usize::from(transport) + payload, 9);
-    let mut read = virtio.write().to_vec();
-    read.extend(packet);
-    read
+    let mut frame = virtio.write().to_vec();
+    frame.extend(packet);
+    frame
 }
 
 /// Returns a closure that seals one TUN frame per call: a GSO batch if `gso` is set, otherwise a
 /// single datagram.
-pub fn sealing(
+pub fn seal_workload(
     features: Features,
-    train: bool,
+    gso: bool,
     provider: &dyn AeadProvider,
 ) -> impl FnMut() + use<> {
     let now = Instant::now();
     let installed = install(features, 1, now, provider);
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
-    let master = read(train);
-    let mut buffer = master.clone();
+    let template = build_tun_frame(gso);
+    let mut buffer = template.clone();
     move || {
-        buffer.copy_from_slice(&master);
-        let outcome = outbound.handle(&installed, now, &mut buffer, &mut Nowhere);
+        buffer.copy_from_slice(&template);
+        let outcome = outbound.handle(&installed, now, &mut buffer, &mut NullCarrier);
         assert_ne!(outcome, Outcome::Sealed(0));
         assert!(matches!(outcome, Outcome::Sealed(_)), "{outcome:?}");
-        outbound.flush(now, &mut Nowhere);
+        outbound.flush(now, &mut NullCarrier);
     }
 }
 
 /// Returns a closure that seals packets on one member and opens them on another. Each call seals
 /// new packets, because anti-replay would reject duplicates.
-pub fn passing(
+pub fn seal_and_open_workload(
     features: Features,
-    train: bool,
+    gso: bool,
     provider: &dyn AeadProvider,
 ) -> impl FnMut() + use<> {
     let now = Instant::now();
     let [sender, receiver] = [1, 2].map(|id| install(features, id, now, provider));
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
     let mut inbound = Inbound::new(16);
-    let master = read(train);
-    let mut buffer = master.clone();
-    let mut wire = Last {
+    let template = build_tun_frame(gso);
+    let mut buffer = template.clone();
+    let mut wire = RecordingCarrier {
         route: None,
-        octets: Vec::with_capacity(65_536),
-        segment: 0,
+        bytes: Vec::with_capacity(65_536),
+        segment_size: 0,
     };
     move || {
-        buffer.copy_from_slice(&master);
+        buffer.copy_from_slice(&template);
         outbound.handle(&sender, now, &mut buffer, &mut wire);
         outbound.flush(now, &mut wire);
         let route = wire.route.expect("sent");
-        let outer = Outer {
+        let outer = OuterHeader {
             source: route.source,
             destination: route.destination,
             traffic_class: route.traffic_class,
             encapsulation: route.encapsulation,
         };
-        for packet in wire.octets.chunks_mut(wire.segment) {
-            let place = inbound.handle(&receiver, now, &outer, packet);
-            assert!(place.is_ok(), "{place:?}");
+        for packet in wire.bytes.chunks_mut(wire.segment_size) {
+            let result = inbound.handle(&receiver, now, &outer, packet);
+            assert!(result.is_ok(), "{result:?}");
         }
     }
 }
 
 fn flow(port: u16) -> Flow {
     Flow {
-        source: number(IpAddr::V4(SOURCE)),
-        destination: number(IpAddr::V4(DESTINATION)),
+        source: address_to_u128(IpAddr::V4(SOURCE)),
+        destination: address_to_u128(IpAddr::V4(DESTINATION)),
         ports: (port, 5001),
         has_ports: true,
         later_fragment: false,
@@ -300,28 +312,28 @@ fn flow(port: u16) -> Flow {
 }
 
 /// Benchmarks a full ACL lookup, which only the first packet of a flow needs.
-fn search(others: u32) -> Box<dyn FnMut()> {
-    let rules = rules(others);
+fn bench_acl_lookup(non_matching: u32) -> Box<dyn FnMut()> {
+    let rules = rules(non_matching);
     let list = AccessList::new([], [rules.as_slice()]);
     Box::new(move || {
         black_box(list.lookup(black_box(&flow(5000))));
     })
 }
 
-fn sealing_trains(features: Features) -> Box<dyn FnMut()> {
-    Box::new(sealing(features, true, &NoCipher))
+fn bench_seal_batch(features: Features) -> Box<dyn FnMut()> {
+    Box::new(seal_workload(features, true, &NoCipher))
 }
 
 /// Benchmarks sealing a 64-byte datagram of a cached flow.
-fn sealing_64(features: Features) -> Box<dyn FnMut()> {
-    Box::new(sealing(features, false, &NoCipher))
+fn bench_seal_64_bytes(features: Features) -> Box<dyn FnMut()> {
+    Box::new(seal_workload(features, false, &NoCipher))
 }
 
-fn passing_trains(features: Features) -> Box<dyn FnMut()> {
-    Box::new(passing(features, true, &NoCipher))
+fn bench_seal_and_open_batch(features: Features) -> Box<dyn FnMut()> {
+    Box::new(seal_and_open_workload(features, true, &NoCipher))
 }
 
-fn replay() -> Box<dyn FnMut()> {
+fn bench_replay_check() -> Box<dyn FnMut()> {
     let mut table = ReplayTable::new(64);
     let mut counter = 0;
     Box::new(move || {
@@ -333,56 +345,60 @@ fn replay() -> Box<dyn FnMut()> {
 
 /// Returns the packet path cases.
 pub fn cases() -> Vec<Case> {
-    let packet = |name, prepare| Case::single(name, "packet", prepare);
-    let train = |name, prepare| Case {
+    let packet = |name, prepare| Case::single_unit(name, "packet", prepare);
+    let batch = |name, prepare| Case {
         name,
         unit: "packet of a train",
-        units: u64::from(TRAIN),
+        units_per_iteration: u64::from(SEGMENTS_PER_BATCH),
         prepare,
     };
     vec![
-        train("seal-train-all-features", || sealing_trains(ALL)),
-        train("seal-train-bare", || sealing_trains(BARE)),
-        train("seal-and-open-train-all-features", || passing_trains(ALL)),
-        train("seal-and-open-train-bare", || passing_trains(BARE)),
-        train("seal-and-open-train-100-rules", || {
-            passing_trains(with_rules(ALL.rules))
+        batch("seal-train-all-features", || bench_seal_batch(ALL_FEATURES)),
+        batch("seal-train-bare", || bench_seal_batch(BASELINE)),
+        batch("seal-and-open-train-all-features", || {
+            bench_seal_and_open_batch(ALL_FEATURES)
         }),
-        train("seal-and-open-train-seven-associations", || {
-            passing_trains(Features {
-                other_associations: ALL.other_associations,
-                ..BARE
+        batch("seal-and-open-train-bare", || {
+            bench_seal_and_open_batch(BASELINE)
+        }),
+        batch("seal-and-open-train-100-rules", || {
+            bench_seal_and_open_batch(with_rules(ALL_FEATURES.rules))
+        }),
+        batch("seal-and-open-train-seven-associations", || {
+            bench_seal_and_open_batch(Features {
+                other_associations: ALL_FEATURES.other_associations,
+                ..BASELINE
             })
         }),
-        train("seal-and-open-train-pseudotime", || {
+        batch("seal-and-open-train-pseudotime", || {
             let anti_replay = AntiReplay {
                 sender_window: false,
-                ..ALL.anti_replay
+                ..ALL_FEATURES.anti_replay
             };
-            passing_trains(Features {
+            bench_seal_and_open_batch(Features {
                 anti_replay,
-                ..BARE
+                ..BASELINE
             })
         }),
-        train("seal-and-open-train-replay-bitmap", || {
-            passing_trains(Features {
+        batch("seal-and-open-train-replay-bitmap", || {
+            bench_seal_and_open_batch(Features {
                 anti_replay: AntiReplay::COUNTER,
-                ..BARE
+                ..BASELINE
             })
         }),
-        packet("seal-64-all-features", || sealing_64(ALL)),
-        packet("seal-64-bare", || sealing_64(BARE)),
+        packet("seal-64-all-features", || bench_seal_64_bytes(ALL_FEATURES)),
+        packet("seal-64-bare", || bench_seal_64_bytes(BASELINE)),
         packet("seal-and-open-64-all-features", || {
-            Box::new(passing(ALL, false, &NoCipher))
+            Box::new(seal_and_open_workload(ALL_FEATURES, false, &NoCipher))
         }),
         packet("seal-64-of-known-flow-10-rules", || {
-            sealing_64(with_rules(10))
+            bench_seal_64_bytes(with_rules(10))
         }),
         packet("seal-64-of-known-flow-1000-rules", || {
-            sealing_64(with_rules(1000))
+            bench_seal_64_bytes(with_rules(1000))
         }),
-        packet("search-of-10-rules", || search(10)),
-        packet("search-of-1000-rules", || search(1000)),
-        packet("replay-check-and-accept", replay),
+        packet("search-of-10-rules", || bench_acl_lookup(10)),
+        packet("search-of-1000-rules", || bench_acl_lookup(1000)),
+        packet("replay-check-and-accept", bench_replay_check),
     ]
 }

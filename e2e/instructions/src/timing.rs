@@ -12,76 +12,76 @@ use instructions::{Case, packet_path};
 const ROUNDS: usize = 100;
 /// The minimum run time of a case per round. It is short so that some rounds see no interference
 /// from other processes.
-const SLICE: Duration = Duration::from_millis(10);
+const TIME_SLICE: Duration = Duration::from_millis(10);
 /// The number of iterations between clock reads, large enough to make the cost of reading the clock
 /// negligible.
-const CALLS: u64 = 100;
+const ITERATIONS_PER_CLOCK_READ: u64 = 100;
 
 /// A prepared case and its nanoseconds per packet in each round.
-struct Timed {
+struct TimedCase {
     work: Box<dyn FnMut()>,
     case: Case,
     rounds: Vec<f64>,
 }
 
-impl Timed {
+impl TimedCase {
     fn run(&mut self) {
         let mut packets = 0;
         let start = Instant::now();
-        let took = loop {
-            for _ in 0..CALLS {
+        let elapsed = loop {
+            for _ in 0..ITERATIONS_PER_CLOCK_READ {
                 (self.work)();
             }
-            packets += CALLS * self.case.units;
-            let took = start.elapsed();
-            if took >= SLICE {
-                break took;
+            packets += ITERATIONS_PER_CLOCK_READ * self.case.units_per_iteration;
+            let elapsed = start.elapsed();
+            if elapsed >= TIME_SLICE {
+                break elapsed;
             }
         };
-        self.rounds.push(took.as_nanos() as f64 / packets as f64);
+        self.rounds.push(elapsed.as_nanos() as f64 / packets as f64);
     }
 }
 
 /// Times all cases of the packet path and prints a table.
 pub(crate) fn print() {
-    let mut all: Vec<Timed> = packet_path::cases()
+    let mut cases: Vec<TimedCase> = packet_path::cases()
         .into_iter()
-        .map(|case| Timed {
+        .map(|case| TimedCase {
             work: (case.prepare)(),
             case,
             rounds: Vec::new(),
         })
         .collect();
     for _ in 0..ROUNDS {
-        all.iter_mut().for_each(Timed::run);
+        cases.iter_mut().for_each(TimedCase::run);
     }
-    let figures: Vec<(&str, f64)> = all
+    let results: Vec<(&str, f64)> = cases
         .into_iter()
-        .map(|timed| (timed.case.name, least(&timed.rounds)))
+        .map(|timed| (timed.case.name, fastest_round(&timed.rounds)))
         .collect();
     println!("{}", row("case", "ns per packet", "more than bare"));
-    for &(name, nanoseconds) in &figures {
-        let more = bare(&figures, name).map_or_else(
+    for &(name, nanoseconds) in &results {
+        let overhead = find_baseline(&results, name).map_or_else(
             || "-".to_owned(),
-            |bare| format!("{:+.1}", nanoseconds - bare),
+            |baseline| format!("{:+.1}", nanoseconds - baseline),
         );
-        println!("{}", row(name, &format!("{nanoseconds:.1}"), &more));
+        println!("{}", row(name, &format!("{nanoseconds:.1}"), &overhead));
     }
 }
 
-fn row(case: &str, nanoseconds: &str, more: &str) -> String {
-    format!("{case:<40} {nanoseconds:>13} {more:>14}")
+fn row(case: &str, nanoseconds: &str, overhead: &str) -> String {
+    format!("{case:<40} {nanoseconds:>13} {overhead:>14}")
 }
 
 /// Returns the fastest round, because interference from other processes can only add time.
-fn least(rounds: &[f64]) -> f64 {
+fn fastest_round(rounds: &[f64]) -> f64 {
     rounds.iter().copied().fold(f64::INFINITY, f64::min)
 }
 
 /// Returns the time of the baseline case for `name`, for example of `seal-train-bare` for
 /// `seal-train-...`.
-fn bare(figures: &[(&str, f64)], name: &str) -> Option<f64> {
-    figures.iter().find_map(|&(other, nanoseconds)| {
+fn find_baseline(results: &[(&str, f64)], name: &str) -> Option<f64> {
+    results.iter().find_map(|&(other, nanoseconds)| {
         let kind = other.strip_suffix("bare")?;
         (other != name && name.starts_with(kind)).then_some(nanoseconds)
     })
@@ -92,19 +92,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disturbed_round_does_not_move_the_figure() {
-        assert_eq!(least(&[5.0, 900.0, 4.0, 6.0]), 4.0);
+    fn slow_outlier_round_is_ignored() {
+        assert_eq!(fastest_round(&[5.0, 900.0, 4.0, 6.0]), 4.0);
     }
 
     #[test]
-    fn a_case_is_compared_with_the_bare_one_that_does_the_same() {
-        let figures = [
+    fn case_is_compared_with_matching_baseline() {
+        let results = [
             ("seal-train-bare", 1.0),
             ("seal-and-open-train-bare", 2.0),
             ("seal-and-open-train-pseudotime", 3.0),
             ("replay-check-and-accept", 4.0),
         ];
-        let found = figures.map(|(name, _)| bare(&figures, name));
+        let found = results.map(|(name, _)| find_baseline(&results, name));
         assert_eq!(found, [None, None, Some(2.0), None]);
     }
 }

@@ -5,54 +5,54 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use gm_core::esp::KeyMaterial;
-use gm_core::esp::aead::ICV;
+use gm_core::esp::aead::ICV_LEN;
 use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
-use instructions::packet_path::{ALL, NoCipher, passing, sealing};
+use instructions::packet_path::{ALL_FEATURES, NoCipher, seal_and_open_workload, seal_workload};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-fn count() {
+fn count_allocation() {
     let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count();
+        count_allocation();
         // SAFETY: the caller upholds the `GlobalAlloc` contract, which is all that the system
         // allocator requires.
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
-        unsafe { System.dealloc(place, layout) }
+        unsafe { System.dealloc(ptr, layout) }
     }
 
-    unsafe fn realloc(&self, place: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count();
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count_allocation();
         // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
-        unsafe { System.realloc(place, layout, size) }
+        unsafe { System.realloc(ptr, layout, size) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// AES-256-GCM from `ring`, the cipher that members use.
-struct Ring;
+struct RingProvider;
 
-struct Key(LessSafeKey);
+struct RingKey(LessSafeKey);
 
-impl AeadProvider for Ring {
+impl AeadProvider for RingProvider {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         let key = UnboundKey::new(&AES_256_GCM, key.key()).expect("32 bytes");
-        Box::new(Key(LessSafeKey::new(key)))
+        Box::new(RingKey(LessSafeKey::new(key)))
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
@@ -60,8 +60,8 @@ impl AeadProvider for Ring {
     }
 }
 
-impl PacketAead for Key {
-    fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; ICV] {
+impl PacketAead for RingKey {
+    fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; ICV_LEN] {
         let tag = self
             .0
             .seal_in_place_separate_tag(
@@ -70,7 +70,7 @@ impl PacketAead for Key {
                 text,
             )
             .expect("payload is within the AES-GCM length limit");
-        let mut icv = [0; ICV];
+        let mut icv = [0; ICV_LEN];
         icv.copy_from_slice(tag.as_ref());
         icv
     }
@@ -93,7 +93,7 @@ impl PacketAead for Key {
 }
 
 /// Counts the allocations in 100 calls of `work`, after 10 warm-up calls.
-fn allocations(mut work: impl FnMut()) -> u64 {
+fn measure_allocations(mut work: impl FnMut()) -> u64 {
     (0..10).for_each(|_| work());
     let before = ALLOCATIONS.get();
     (0..100).for_each(|_| work());
@@ -101,20 +101,28 @@ fn allocations(mut work: impl FnMut()) -> u64 {
 }
 
 #[test]
-fn the_counter_counts() {
-    assert!(allocations(|| drop(std::hint::black_box(vec![0_u8; 100]))) >= 100);
+fn allocator_counts_allocations() {
+    assert!(measure_allocations(|| drop(std::hint::black_box(vec![0_u8; 100]))) >= 100);
 }
 
 #[test]
 fn sealing_allocates_nothing() {
-    for train in [false, true] {
-        assert_eq!(allocations(sealing(ALL, train, &Ring)), 0, "GSO: {train}");
+    for gso in [false, true] {
+        assert_eq!(
+            measure_allocations(seal_workload(ALL_FEATURES, gso, &RingProvider)),
+            0,
+            "GSO: {gso}"
+        );
     }
 }
 
 #[test]
-fn a_packet_passes_from_tun_to_tun_without_an_allocation() {
-    for train in [false, true] {
-        assert_eq!(allocations(passing(ALL, train, &Ring)), 0, "GSO: {train}");
+fn seal_and_open_allocates_nothing() {
+    for gso in [false, true] {
+        assert_eq!(
+            measure_allocations(seal_and_open_workload(ALL_FEATURES, gso, &RingProvider)),
+            0,
+            "GSO: {gso}"
+        );
     }
 }

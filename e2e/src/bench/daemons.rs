@@ -5,32 +5,32 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use processes::{Daemon, inside};
+use processes::{Daemon, netns_command};
 use runtime::shutdown::Shutdown;
 use tempfile::TempDir;
 
-use super::End;
-use super::child::go_on;
+use super::Endpoint;
+use super::child::check_interrupted;
 
 /// The maximum time to wait for a daemon to reach an expected state.
-const PATIENCE: Duration = Duration::from_secs(15);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between attempts while waiting for a daemon.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A set of daemons that are stopped on drop.
 pub(super) struct Daemons {
     // Fields drop in declaration order, so the processes stop before their files are removed.
     running: Vec<Daemon>,
-    litter: Vec<PathBuf>,
+    files_to_remove: Vec<PathBuf>,
     directory: TempDir,
 }
 
 impl Daemons {
     /// Creates an empty set with a temporary directory for the daemons' files.
-    pub(super) fn none() -> Result<Self> {
+    pub(super) fn new() -> Result<Self> {
         Ok(Self {
             running: Vec::new(),
-            litter: Vec::new(),
+            files_to_remove: Vec::new(),
             directory: tempfile::Builder::new().prefix("getvpn-bench-").tempdir()?,
         })
     }
@@ -48,21 +48,21 @@ impl Daemons {
 
     /// Removes a daemon's file outside the temporary directory, both now (in case an earlier run
     /// left it) and on drop.
-    pub(super) fn tidy(&mut self, file: PathBuf) {
+    pub(super) fn remove_now_and_on_drop(&mut self, file: PathBuf) {
         let _ = fs::remove_file(&file);
-        self.litter.push(file);
+        self.files_to_remove.push(file);
     }
 
     /// Starts a daemon in the network namespace of `endpoint`.
     pub(super) fn start(
         &mut self,
-        end: &End,
+        endpoint: &Endpoint,
         program: &Path,
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> Result<()> {
-        let log = self.directory().join(format!("{}.log", end.letter));
-        let mut command = inside(end.namespace, program);
+        let log = self.directory().join(format!("{}.log", endpoint.letter));
+        let mut command = netns_command(endpoint.namespace, program);
         command.args(arguments).envs(environment.iter().copied());
         self.running.push(Daemon::start(&mut command, &log)?);
         Ok(())
@@ -76,42 +76,42 @@ impl Daemons {
     /// tail of the daemons' logs.
     pub(super) fn wait_for(
         &mut self,
-        what: &str,
+        description: &str,
         shutdown: &Shutdown,
         mut attempt: impl FnMut() -> Result<()>,
     ) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let Err(error) = attempt() else {
                 return Ok(());
             };
-            go_on(shutdown)?;
-            let ended = self.running.iter_mut().any(Daemon::has_ended);
-            if ended || Instant::now() > deadline {
-                let why = if ended {
+            check_interrupted(shutdown)?;
+            let exited = self.running.iter_mut().any(Daemon::has_exited);
+            if exited || Instant::now() > deadline {
+                let reason = if exited {
                     "a daemon exited"
                 } else {
                     "timed out"
                 };
-                bail!("{what}: {why}: {error:#}\n{}", self.said());
+                bail!("{description}: {reason}: {error:#}\n{}", self.log_tails());
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    pub(super) fn ids(&self) -> Vec<u32> {
+    pub(super) fn pids(&self) -> Vec<u32> {
         self.running.iter().map(Daemon::id).collect()
     }
 
-    fn said(&self) -> String {
-        self.running.iter().map(Daemon::said).collect()
+    fn log_tails(&self) -> String {
+        self.running.iter().map(Daemon::log_tail).collect()
     }
 }
 
 impl Drop for Daemons {
     fn drop(&mut self) {
         self.running.clear();
-        for file in &self.litter {
+        for file in &self.files_to_remove {
             let _ = fs::remove_file(file);
         }
     }

@@ -19,54 +19,54 @@ use nix::sys::socket::{
 use runtime::shutdown::Shutdown;
 use testbed::namespace;
 
-use super::child::go_on;
-use super::search::{Search, Trial};
-use super::{FAR, NEAR};
+use super::child::check_interrupted;
+use super::search::{RateSearch, Trial};
+use super::{CLIENT, SERVER};
 
 /// UDP port of the receiver.
 const PORT: u16 = 9900;
 /// The size of the socket receive buffer in bytes.
-const RECEIVE_BUFFER: usize = 16 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 16 << 20;
 /// The size of the socket send buffer in bytes.
-const SEND_BUFFER: usize = 4 << 20;
+const SEND_BUFFER_SIZE: usize = 4 << 20;
 /// The number of datagrams per `sendmmsg` call at rates below [`LARGE_BATCH_MIN_RATE`].
-const BATCH: usize = 8;
-const LARGE_BATCH: usize = 32;
+const SMALL_BATCH_SIZE: usize = 8;
+const LARGE_BATCH_SIZE: usize = 32;
 /// The rate, in datagrams per second, at which the sender switches to large batches.
-const FAST: f64 = 400_000.0;
+const LARGE_BATCH_MIN_RATE: f64 = 400_000.0;
 /// The maximum number of datagrams per `recvmmsg` call.
-const TAKE: usize = 64;
-const ROOM: usize = 2048;
+const RECEIVE_BATCH_SIZE: usize = 64;
+const DATAGRAM_BUFFER_SIZE: usize = 2048;
 /// The time the sender busy-waits before a batch is due. It sleeps only through longer waits and
 /// wakes up this much early.
-const SPIN: Duration = Duration::from_micros(100);
+const SPIN_DURATION: Duration = Duration::from_micros(100);
 /// The poll interval and maximum number of polls while waiting for queued datagrams to arrive.
-const DRAIN: (Duration, u32) = (Duration::from_millis(40), 20);
+const DRAIN_POLLING: (Duration, u32) = (Duration::from_millis(40), 20);
 
 /// Sends `size`-byte datagrams round-robin to `destinations` for `duration`, at `rate` per second
 /// or unpaced if `rate` is `None`.
 pub(super) fn send(
-    to: &[Ipv4Addr],
+    destinations: &[Ipv4Addr],
     size: usize,
-    time: Duration,
+    duration: Duration,
     rate: Option<f64>,
 ) -> Result<Trial> {
-    let far = socket_in(FAR.namespace, PORT)?;
-    setsockopt(&far, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+    let receiver = bind_in_namespace(SERVER.namespace, PORT)?;
+    setsockopt(&receiver, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
         .context("failed to set the receive buffer size")?;
-    far.set_read_timeout(Some(Duration::from_millis(50)))?;
-    let socket = socket_in(NEAR.namespace, 0)?;
-    setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER)
+    receiver.set_read_timeout(Some(Duration::from_millis(50)))?;
+    let socket = bind_in_namespace(CLIENT.namespace, 0)?;
+    setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_SIZE)
         .context("failed to set the send buffer size")?;
-    if let [only] = to {
+    if let [only] = destinations {
         socket
             .connect(SocketAddr::from((*only, PORT)))
             .with_context(|| format!("failed to connect to {only}"))?;
     }
     let received = AtomicU64::new(0);
-    let receive = |stop: &AtomicBool| count(&far, &received, stop);
-    let (sent, elapsed) = beside("the receiver", receive, || {
-        pace(&socket, to, size, time, rate).inspect(|_| drain(&received))
+    let receive = |stop: &AtomicBool| count_received(&receiver, &received, stop);
+    let (sent, elapsed) = with_server_thread("the receiver", receive, || {
+        send_paced(&socket, destinations, size, duration, rate).inspect(|_| drain(&received))
     })?;
     let seconds = elapsed.as_secs_f64();
     Ok(Trial {
@@ -77,53 +77,53 @@ pub(super) fn send(
 
 /// Finds the highest lossless rate in datagrams per second. Runs one unpaced trial, then up to
 /// `trials` paced trials of `duration` each.
-pub(super) fn without_loss(
-    to: Ipv4Addr,
+pub(super) fn max_lossless_rate(
+    destination: Ipv4Addr,
     size: usize,
-    time: Duration,
+    duration: Duration,
     trials: u32,
     shutdown: &Shutdown,
 ) -> Result<f64> {
-    let mut search = Search::after(send(&[to], size, time, None)?, trials);
-    while let Some(rate) = search.next() {
-        go_on(shutdown)?;
-        search.learn(send(&[to], size, time, Some(rate))?);
+    let mut search = RateSearch::from_flood(send(&[destination], size, duration, None)?, trials);
+    while let Some(rate) = search.next_rate() {
+        check_interrupted(shutdown)?;
+        search.record(send(&[destination], size, duration, Some(rate))?);
     }
-    Ok(search.found())
+    Ok(search.best_rate())
 }
 
 /// Binds a UDP socket to the wildcard address in network namespace `name`. Port 0 selects an
 /// ephemeral port.
-pub(super) fn socket_in(name: &str, port: u16) -> Result<UdpSocket> {
-    let bound = namespace::inside(name, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))))?;
+pub(super) fn bind_in_namespace(name: &str, port: u16) -> Result<UdpSocket> {
+    let bound = namespace::run_in(name, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))))?;
     bound.with_context(|| format!("failed to bind UDP port {port} in {name}"))
 }
 
-fn pace(
+fn send_paced(
     socket: &UdpSocket,
-    to: &[Ipv4Addr],
+    destinations: &[Ipv4Addr],
     size: usize,
-    time: Duration,
+    duration: Duration,
     rate: Option<f64>,
 ) -> Result<(u64, Duration)> {
     let batch = match rate {
-        Some(rate) if rate < FAST => BATCH,
-        _ => LARGE_BATCH,
+        Some(rate) if rate < LARGE_BATCH_MIN_RATE => SMALL_BATCH_SIZE,
+        _ => LARGE_BATCH_SIZE,
     };
     let payload = vec![0x5a; size];
     let slices = vec![[IoSlice::new(&payload)]; batch];
     // With a single destination the socket is connected, so no address is passed.
-    let place = |address: &Ipv4Addr| {
-        let place = SocketAddrV4::new(*address, PORT);
-        (to.len() > 1).then(|| SockaddrIn::from(place))
+    let target = |address: &Ipv4Addr| {
+        let target = SocketAddrV4::new(*address, PORT);
+        (destinations.len() > 1).then(|| SockaddrIn::from(target))
     };
-    let mut places = to.iter().map(place).cycle();
+    let mut targets = destinations.iter().map(target).cycle();
     let mut headers = MultiHeaders::<SockaddrIn>::preallocate(batch, None);
     let start = Instant::now();
     let mut sent = 0_u64;
     loop {
         let elapsed = start.elapsed();
-        if elapsed >= time {
+        if elapsed >= duration {
             return Ok((sent, elapsed));
         }
         if let Some(rate) = rate {
@@ -131,15 +131,16 @@ fn pace(
             let due = Duration::from_secs_f64((sent + batch as u64) as f64 / rate);
             let early = due.saturating_sub(elapsed);
             if !early.is_zero() {
-                if early > SPIN * 2 {
-                    std::thread::sleep(early - SPIN);
+                if early > SPIN_DURATION * 2 {
+                    std::thread::sleep(early - SPIN_DURATION);
                 }
                 continue;
             }
         }
         let socket = socket.as_raw_fd();
         let flags = MsgFlags::empty();
-        let next: [Option<SockaddrIn>; LARGE_BATCH] = std::array::from_fn(|_| places.next()?);
+        let next: [Option<SockaddrIn>; LARGE_BATCH_SIZE] =
+            std::array::from_fn(|_| targets.next()?);
         let next = next.get(..batch).unwrap_or_default();
         match sendmmsg(socket, &mut headers, &slices, next, [], flags) {
             Ok(accepted) => sent += accepted.count() as u64,
@@ -153,43 +154,43 @@ fn pace(
 
 /// Runs `serve` on a background thread while `run_client` runs, then sets the stop flag and joins
 /// the thread.
-pub(super) fn beside<T>(
+pub(super) fn with_server_thread<T>(
     name: &str,
     serve: impl FnOnce(&AtomicBool) -> Result<()> + Send,
-    act: impl FnOnce() -> Result<T>,
+    run_client: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let serving = scope.spawn(|| serve(&stop));
-        let outcome = act();
+        let server = scope.spawn(|| serve(&stop));
+        let outcome = run_client();
         stop.store(true, Ordering::Relaxed);
-        serving.join().map_err(|_| anyhow!("{name} panicked"))??;
+        server.join().map_err(|_| anyhow!("{name} panicked"))??;
         outcome
     })
 }
 
 /// Waits until the count of received datagrams stops increasing.
 fn drain(received: &AtomicU64) {
-    for _ in 0..DRAIN.1 {
+    for _ in 0..DRAIN_POLLING.1 {
         let before = received.load(Ordering::Relaxed);
-        std::thread::sleep(DRAIN.0);
+        std::thread::sleep(DRAIN_POLLING.0);
         if received.load(Ordering::Relaxed) == before {
             break;
         }
     }
 }
 
-fn count(socket: &UdpSocket, received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
-    let mut room = Box::new([[0_u8; ROOM]; TAKE]);
+fn count_received(socket: &UdpSocket, received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
+    let mut buffer = Box::new([[0_u8; DATAGRAM_BUFFER_SIZE]; RECEIVE_BATCH_SIZE]);
     // The kernel writes source addresses into these headers, so they need space for an address.
-    let mut headers = MultiHeaders::<SockaddrIn>::preallocate(TAKE, None);
+    let mut headers = MultiHeaders::<SockaddrIn>::preallocate(RECEIVE_BATCH_SIZE, None);
     while !stop.load(Ordering::Relaxed) {
-        let mut slices = room.each_mut().map(|room| [IoSliceMut::new(room)]);
+        let mut slices = buffer.each_mut().map(|buffer| [IoSliceMut::new(buffer)]);
         let socket = socket.as_raw_fd();
         let flags = MsgFlags::MSG_WAITFORONE;
         match recvmmsg(socket, &mut headers, &mut slices, flags, None) {
-            Ok(taken) => {
-                received.fetch_add(taken.count() as u64, Ordering::Relaxed);
+            Ok(messages) => {
+                received.fetch_add(messages.count() as u64, Ordering::Relaxed);
             }
             Err(Errno::EAGAIN | Errno::EINTR) => {}
             Err(error) => return Err(error).context("recvmmsg failed"),

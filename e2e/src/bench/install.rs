@@ -11,33 +11,33 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use e2e_cluster::paths::Place;
-use processes::find;
+use e2e_cluster::paths::ClusterPaths;
+use processes::find_executable;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
 
 const WIREGUARD_MODULE: &str = "golang.zx2c4.com/wireguard";
 /// The pinned wireguard-go version, the latest as of May 2025.
-const WIREGUARD_GO: &str = "v0.0.0-20250521234502-f333402bd9cb";
+const WIREGUARD_GO_VERSION: &str = "v0.0.0-20250521234502-f333402bd9cb";
 /// Version of boringtun-cli.
-const BORINGTUN: &str = "0.7.1";
+const BORINGTUN_VERSION: &str = "0.7.1";
 /// Version of gotatun-cli.
-const GOTATUN: &str = "0.10.2";
-const STRONGSWAN: [&str; 4] = [
+const GOTATUN_VERSION: &str = "0.10.2";
+const STRONGSWAN_PACKAGES: [&str; 4] = [
     "charon-systemd",
     "strongswan-swanctl",
     "libstrongswan-standard-plugins",
     "libcharon-extra-plugins",
 ];
 /// The timeout for building or installing a VPN.
-const LIMIT: Duration = Duration::from_secs(20 * 60);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// The timeout for a command that prints a version.
-const ANSWER: Duration = Duration::from_secs(10);
+const VERSION_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A third-party userspace VPN to compare against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Peer {
+pub enum ThirdPartyVpn {
     /// The official Go implementation of WireGuard
     WireguardGo,
     /// Cloudflare's WireGuard in Rust
@@ -54,13 +54,13 @@ pub enum Peer {
 
 /// An installed third-party VPN.
 #[derive(Debug, Clone)]
-pub struct Installed {
-    pub program: PathBuf,
+pub struct InstalledVpn {
+    pub binary: PathBuf,
     /// The version and the package it was installed from.
     pub version: String,
 }
 
-impl Peer {
+impl ThirdPartyVpn {
     /// Returns the name used in tables and in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
@@ -74,40 +74,50 @@ impl Peer {
     }
 
     /// Installs the VPN if it is missing, announcing each step on stderr.
-    pub fn install(self, shutdown: &Shutdown) -> Result<Installed> {
+    pub fn install(self, shutdown: &Shutdown) -> Result<InstalledVpn> {
         if matches!(self, Self::WireguardGo | Self::Boringtun | Self::Gotatun) {
-            debian(&["wireguard-tools"], shutdown)?;
+            ensure_debian_packages(&["wireguard-tools"], shutdown)?;
         }
         match self {
-            Self::WireguardGo => go(WIREGUARD_MODULE, WIREGUARD_GO, "wireguard", shutdown),
-            Self::Boringtun => crate_("boringtun-cli", BORINGTUN, "boringtun-cli", shutdown),
-            Self::Gotatun => crate_("gotatun-cli", GOTATUN, "gotatun", shutdown),
-            Self::Nebula => packaged(&["nebula"], shutdown),
-            Self::Openvpn => packaged(&["openvpn"], shutdown),
-            Self::Strongswan => packaged(&STRONGSWAN, shutdown),
+            Self::WireguardGo => install_go_module(
+                WIREGUARD_MODULE,
+                WIREGUARD_GO_VERSION,
+                "wireguard",
+                shutdown,
+            ),
+            Self::Boringtun => install_crate(
+                "boringtun-cli",
+                BORINGTUN_VERSION,
+                "boringtun-cli",
+                shutdown,
+            ),
+            Self::Gotatun => install_crate("gotatun-cli", GOTATUN_VERSION, "gotatun", shutdown),
+            Self::Nebula => install_from_debian(&["nebula"], shutdown),
+            Self::Openvpn => install_from_debian(&["openvpn"], shutdown),
+            Self::Strongswan => install_from_debian(&STRONGSWAN_PACKAGES, shutdown),
         }
     }
 }
 
 /// Installs Debian `packages` and locates the binary named after the first package.
-fn packaged(packages: &[&str], shutdown: &Shutdown) -> Result<Installed> {
-    debian(packages, shutdown)?;
+fn install_from_debian(packages: &[&str], shutdown: &Shutdown) -> Result<InstalledVpn> {
+    ensure_debian_packages(packages, shutdown)?;
     let name = packages[0];
-    let program = find(name).with_context(|| {
+    let binary = find_executable(name).with_context(|| {
         format!(
             "binary {name} not found after installing {}",
             packages.join(", ")
         )
     })?;
     let version = package_version(name, shutdown)?;
-    Ok(Installed {
-        program,
+    Ok(InstalledVpn {
+        binary,
         version: format!("{version} (Debian package {name})"),
     })
 }
 
 /// Installs any of the Debian `packages` that are missing.
-fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
+fn ensure_debian_packages(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
     let missing: Vec<&str> = packages
         .iter()
         .copied()
@@ -122,7 +132,7 @@ fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
         command
             .args(arguments)
             .env("DEBIAN_FRONTEND", "noninteractive");
-        run(&mut command, LIMIT, shutdown)
+        run(&mut command, INSTALL_TIMEOUT, shutdown)
     };
     apt(&["update", "-q"])?;
     let mut arguments = vec!["install", "-q", "-y", "--no-install-recommends"];
@@ -134,19 +144,24 @@ fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
 fn package_version(package: &str, shutdown: &Shutdown) -> Result<String> {
     let mut command = Command::new("dpkg-query");
     command.args(["-W", "-f", "${db:Status-Status} ${Version}", package]);
-    let told = run(&mut command, ANSWER, shutdown)?;
-    let version = told.strip_prefix("installed ");
+    let output = run(&mut command, VERSION_QUERY_TIMEOUT, shutdown)?;
+    let version = output.strip_prefix("installed ");
     let version = version.with_context(|| format!("{package} is not installed"))?;
     Ok(version.trim().to_owned())
 }
 
-fn go(module: &str, version: &str, program: &str, shutdown: &Shutdown) -> Result<Installed> {
-    let found = find("go");
+fn install_go_module(
+    module: &str,
+    version: &str,
+    binary: &str,
+    shutdown: &Shutdown,
+) -> Result<InstalledVpn> {
+    let go_path = find_executable("go");
     let name = module.rsplit('/').next().unwrap_or(module);
-    let directory = place(&format!("{name}-{version}"))?;
-    let file = directory.join(program);
+    let directory = cache_directory(&format!("{name}-{version}"))?;
+    let file = directory.join(binary);
     if !file.is_file() {
-        let Some(go) = &found else {
+        let Some(go) = &go_path else {
             bail!("Go is not on PATH: install it from https://go.dev/dl");
         };
         eprintln!("bench: building {module} {version} (half a minute)");
@@ -159,20 +174,32 @@ fn go(module: &str, version: &str, program: &str, shutdown: &Shutdown) -> Result
             .env("GOBIN", &directory)
             .env("GOWORK", "off")
             .env("CGO_ENABLED", "0");
-        run(&mut command, LIMIT, shutdown)?;
+        run(&mut command, INSTALL_TIMEOUT, shutdown)?;
     }
-    let go = found.and_then(|go| run(Command::new(go).arg("version"), ANSWER, shutdown).ok());
+    let go = go_path.and_then(|go| {
+        run(
+            Command::new(go).arg("version"),
+            VERSION_QUERY_TIMEOUT,
+            shutdown,
+        )
+        .ok()
+    });
     let go = go.unwrap_or_default();
     let go = go.split(' ').nth(2).unwrap_or("unknown Go").to_owned();
-    Ok(Installed {
-        program: present(file)?,
+    Ok(InstalledVpn {
+        binary: require_built_file(file)?,
         version: format!("{version} (Go module {module}, {go})"),
     })
 }
 
-fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Result<Installed> {
-    let directory = place(&format!("{name}-{version}"))?;
-    let file = directory.join("bin").join(program);
+fn install_crate(
+    name: &str,
+    version: &str,
+    binary: &str,
+    shutdown: &Shutdown,
+) -> Result<InstalledVpn> {
+    let directory = cache_directory(&format!("{name}-{version}"))?;
+    let file = directory.join("bin").join(binary);
     if !file.is_file() {
         eprintln!("bench: building the crate {name} {version} (takes a few minutes)");
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
@@ -183,15 +210,15 @@ fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Resu
             .arg(name)
             // Keep the build artifacts out of the workspace's target directory.
             .env_remove("CARGO_TARGET_DIR");
-        run(&mut command, LIMIT, shutdown)?;
+        run(&mut command, INSTALL_TIMEOUT, shutdown)?;
     }
-    Ok(Installed {
-        program: present(file)?,
+    Ok(InstalledVpn {
+        binary: require_built_file(file)?,
         version: format!("{version} (crate {name})"),
     })
 }
 
-fn present(file: PathBuf) -> Result<PathBuf> {
+fn require_built_file(file: PathBuf) -> Result<PathBuf> {
     if !file.is_file() {
         bail!("the build did not produce {}", file.display());
     }
@@ -199,6 +226,9 @@ fn present(file: PathBuf) -> Result<PathBuf> {
 }
 
 /// Returns the path of the benchmark cache directory `name`.
-fn place(name: &str) -> Result<PathBuf> {
-    Ok(Place::from_environment()?.cache.join("bench").join(name))
+fn cache_directory(name: &str) -> Result<PathBuf> {
+    Ok(ClusterPaths::from_environment()?
+        .cache
+        .join("bench")
+        .join(name))
 }

@@ -10,68 +10,81 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use processes::inside;
+use processes::netns_command;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
 use super::daemons::Daemons;
 use super::link::ip;
-use super::{ENDS, End, NEAR};
+use super::{CLIENT, ENDPOINT_PAIRS, Endpoint};
 
 /// The timeout for a `swanctl` command.
-const LIMIT: Duration = Duration::from_secs(15);
+const SWANCTL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sets up a strongSwan tunnel between the two endpoints.
-pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
-    let mut daemons = Daemons::none()?;
+pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons> {
+    let mut daemons = Daemons::new()?;
     let directory = daemons.directory().to_owned();
-    for (end, other) in ENDS {
-        let letter = end.letter;
+    for (endpoint, peer) in ENDPOINT_PAIRS {
+        let letter = endpoint.letter;
         // Give each charon a private /run, because it assumes exclusive use of that directory.
         let run_directory = directory.join(format!("{letter}.run"));
         fs::create_dir(&run_directory)?;
-        let settings = daemons.write(&format!("{letter}.conf"), &settings(end, &directory))?;
-        daemons.write(&format!("{letter}.swanctl"), &connection(end, other))?;
-        let address = format!("address add {}/32 dev lo", end.inner);
-        ip(end.namespace, &address, shutdown)?;
+        let settings = daemons.write(
+            &format!("{letter}.conf"),
+            &strongswan_conf(endpoint, &directory),
+        )?;
+        daemons.write(&format!("{letter}.swanctl"), &swanctl_conf(endpoint, peer))?;
+        let address = format!("address add {}/32 dev lo", endpoint.inner);
+        ip(endpoint.namespace, &address, shutdown)?;
         let script = format!(
             "mount --bind '{}' /run && exec '{}'",
             run_directory.display(),
-            program.display()
+            binary.display()
         );
         let settings = settings.to_str().context("path is not valid UTF-8")?;
         let environment = [("STRONGSWAN_CONF", settings)];
-        daemons.start(end, Path::new("sh"), &["-c", &script], &environment)?;
+        daemons.start(endpoint, Path::new("sh"), &["-c", &script], &environment)?;
     }
-    for (end, _) in ENDS {
-        let file = directory.join(format!("{}.swanctl", end.letter));
+    for (endpoint, _) in ENDPOINT_PAIRS {
+        let file = directory.join(format!("{}.swanctl", endpoint.letter));
         daemons.wait_for("waiting for charon's control socket", shutdown, || {
             let file = file.to_str().context("path is not valid UTF-8")?;
-            swanctl(end, &directory, &["--load-all", "--file", file], shutdown)
+            swanctl(
+                endpoint,
+                &directory,
+                &["--load-all", "--file", file],
+                shutdown,
+            )
         })?;
     }
     daemons.wait_for("waiting for the IPsec SAs", shutdown, || {
         let arguments = ["--initiate", "--child", "all", "--timeout", "8"];
-        swanctl(&NEAR, &directory, &arguments, shutdown)
+        swanctl(&CLIENT, &directory, &arguments, shutdown)
     })?;
     Ok(daemons)
 }
 
-fn swanctl(end: &End, directory: &Path, arguments: &[&str], shutdown: &Shutdown) -> Result<()> {
-    let settings = directory.join(format!("{}.conf", end.letter));
-    let mut command = inside(end.namespace, "swanctl");
+fn swanctl(
+    endpoint: &Endpoint,
+    directory: &Path,
+    arguments: &[&str],
+    shutdown: &Shutdown,
+) -> Result<()> {
+    let settings = directory.join(format!("{}.conf", endpoint.letter));
+    let mut command = netns_command(endpoint.namespace, "swanctl");
     command.env("STRONGSWAN_CONF", settings).args(arguments);
-    command.args(["--uri", &socket(end, directory)]);
-    run(&mut command, LIMIT, shutdown).map(drop)
+    command.args(["--uri", &vici_uri(endpoint, directory)]);
+    run(&mut command, SWANCTL_TIMEOUT, shutdown).map(drop)
 }
 
-fn socket(end: &End, directory: &Path) -> String {
-    format!("unix://{}/{}.vici", directory.display(), end.letter)
+fn vici_uri(endpoint: &Endpoint, directory: &Path) -> String {
+    format!("unix://{}/{}.vici", directory.display(), endpoint.letter)
 }
 
 /// Renders `strongswan.conf`. The kernel-libipsec plugin must be loaded before kernel-netlink.
-fn settings(end: &End, directory: &Path) -> String {
-    let socket = socket(end, directory);
+fn strongswan_conf(endpoint: &Endpoint, directory: &Path) -> String {
+    let socket = vici_uri(endpoint, directory);
     format!(
         "charon-systemd {{
   load = random nonce openssl hmac kdf kernel-libipsec kernel-netlink socket-default vici
@@ -87,8 +100,8 @@ swanctl {{ load = pem openssl random }}
     )
 }
 
-fn connection(end: &End, other: &End) -> String {
-    let (own, theirs) = (end.letter, other.letter);
+fn swanctl_conf(endpoint: &Endpoint, peer: &Endpoint) -> String {
+    let (local_id, remote_id) = (endpoint.letter, peer.letter);
     format!(
         "connections {{ bench {{
   version = 2
@@ -97,11 +110,11 @@ fn connection(end: &End, other: &End) -> String {
   proposals = aes256gcm16-prfsha256-ecp256
   local {{
     auth = psk
-    id = {own}.bench
+    id = {local_id}.bench
   }}
   remote {{
     auth = psk
-    id = {theirs}.bench
+    id = {remote_id}.bench
   }}
   children {{ all {{
     local_ts = {}/32
@@ -117,6 +130,6 @@ secrets {{ ike-1 {{
   secret = \"two namespaces and nobody else\"
 }} }}
 ",
-        end.outer, other.outer, end.inner, other.inner
+        endpoint.outer, peer.outer, endpoint.inner, peer.inner
     )
 }

@@ -11,65 +11,69 @@ use runtime::shutdown::Shutdown;
 use testbed::namespace;
 
 use super::child::run;
-use super::{ENDS, FAR, MANY, NEAR, WIRE};
+use super::{CLIENT, ENDPOINT_PAIRS, FAN_OUT_SUBNET, SERVER, VETH_NAME};
 
 /// The lock file that prevents concurrent benchmarks from sharing the namespaces.
-const LOCK: &str = "/run/getvpn-bench.lock";
+const LOCK_PATH: &str = "/run/getvpn-bench.lock";
 /// The timeout for an `ip` command.
-const LIMIT: Duration = Duration::from_secs(10);
+const IP_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that leftover processes get between SIGTERM and SIGKILL.
-const GOODBYE: Duration = Duration::from_secs(5);
+const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// An exclusive lock on the benchmark namespaces, released on drop.
-pub(super) struct Turn(
+pub(super) struct BenchLock(
     #[expect(dead_code, reason = "the lock is only held until drop")] Flock<File>,
 );
 
-impl Turn {
+impl BenchLock {
     /// Acquires the lock and removes any namespaces and processes left by a killed benchmark.
-    pub(super) fn take() -> Result<Self> {
-        let file = File::create(LOCK).context(LOCK)?;
+    pub(super) fn acquire() -> Result<Self> {
+        let file = File::create(LOCK_PATH).context(LOCK_PATH)?;
         let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
-            bail!("another benchmark is running on this machine ({LOCK} is locked)");
+            bail!("another benchmark is running on this machine ({LOCK_PATH} is locked)");
         };
-        sweep();
+        remove_namespaces();
         Ok(Self(lock))
     }
 }
 
 /// The two namespaces and their veth pair, removed on drop.
-pub(super) struct Link;
+pub(super) struct VethLink;
 
-impl Link {
+impl VethLink {
     /// Creates both namespaces and joins them with a veth pair that has MTU 1500 and the kernel's
     /// default offloads.
-    pub(super) fn lay(shutdown: &Shutdown) -> Result<Self> {
+    pub(super) fn create(shutdown: &Shutdown) -> Result<Self> {
         let link = Self;
-        let names = ENDS.map(|(end, _)| end.namespace.to_owned());
+        let names = ENDPOINT_PAIRS.map(|(endpoint, _)| endpoint.namespace.to_owned());
         namespace::create(&names)?;
-        let (near, far) = (NEAR.namespace, FAR.namespace);
-        let pair = format!("link add {WIRE} type veth peer name {WIRE} netns {far}");
-        ip(near, &pair, shutdown)?;
-        for (end, _) in ENDS {
-            let (name, outer) = (end.namespace, end.outer);
+        let (client, server) = (CLIENT.namespace, SERVER.namespace);
+        let pair = format!("link add {VETH_NAME} type veth peer name {VETH_NAME} netns {server}");
+        ip(client, &pair, shutdown)?;
+        for (endpoint, _) in ENDPOINT_PAIRS {
+            let (name, outer) = (endpoint.namespace, endpoint.outer);
             ip(name, "link set lo up", shutdown)?;
             ip(
                 name,
-                &format!("address add {outer}/24 dev {WIRE}"),
+                &format!("address add {outer}/24 dev {VETH_NAME}"),
                 shutdown,
             )?;
-            ip(name, &format!("link set {WIRE} mtu 1500 up"), shutdown)?;
+            ip(name, &format!("link set {VETH_NAME} mtu 1500 up"), shutdown)?;
         }
-        let route = format!("route add {MANY} via {}", FAR.outer);
-        ip(near, &route, shutdown)?;
-        ip(far, &format!("route add local {MANY} dev lo"), shutdown)?;
+        let route = format!("route add {FAN_OUT_SUBNET} via {}", SERVER.outer);
+        ip(client, &route, shutdown)?;
+        ip(
+            server,
+            &format!("route add local {FAN_OUT_SUBNET} dev lo"),
+            shutdown,
+        )?;
         Ok(link)
     }
 }
 
-impl Drop for Link {
+impl Drop for VethLink {
     fn drop(&mut self) {
-        sweep();
+        remove_namespaces();
     }
 }
 
@@ -77,27 +81,29 @@ impl Drop for Link {
 pub(super) fn ip(namespace: &str, arguments: &str, shutdown: &Shutdown) -> Result<()> {
     let mut command = std::process::Command::new("ip");
     command.args(["-n", namespace]).args(arguments.split(' '));
-    run(&mut command, LIMIT, shutdown).map(drop)
+    run(&mut command, IP_COMMAND_TIMEOUT, shutdown).map(drop)
 }
 
 /// Kills the processes in the benchmark namespaces and deletes the namespaces.
 ///
 /// No unrelated process is affected: only the benchmark uses these namespaces, and the caller holds
 /// the [`BenchLock`].
-fn sweep() {
-    let mut names = ENDS.map(|(end, _)| end.namespace.to_owned()).to_vec();
-    names.push(format!("{}-ks", NEAR.namespace));
-    let mut left = namespace::processes(&names);
-    for id in &left {
-        let _ = kill(Pid::from_raw(*id), Signal::SIGTERM);
+fn remove_namespaces() {
+    let mut names = ENDPOINT_PAIRS
+        .map(|(endpoint, _)| endpoint.namespace.to_owned())
+        .to_vec();
+    names.push(format!("{}-ks", CLIENT.namespace));
+    let mut remaining = namespace::pids(&names);
+    for pid in &remaining {
+        let _ = kill(Pid::from_raw(*pid), Signal::SIGTERM);
     }
-    let deadline = Instant::now() + GOODBYE;
-    while !left.is_empty() && Instant::now() < deadline {
+    let deadline = Instant::now() + TERMINATION_GRACE_PERIOD;
+    while !remaining.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
-        left = namespace::processes(&names);
+        remaining = namespace::pids(&names);
     }
-    for id in left {
-        let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
+    for pid in remaining {
+        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
     for name in &names {
         if let Err(error) = namespace::delete(name) {

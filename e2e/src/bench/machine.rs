@@ -11,7 +11,7 @@ use runtime::shutdown::Shutdown;
 use super::child::run;
 
 /// The timeout for a command that prints system information.
-const ANSWER: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The hardware and software environment needed to interpret benchmark results.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub struct Machine {
     /// The getvpn Git commit, with `-dirty` appended if there are uncommitted changes.
     pub commit: String,
     /// The CPU model name.
-    pub processor: String,
+    pub cpu_model: String,
     /// The number of CPUs available to this process.
-    pub processors: usize,
+    pub cpu_count: usize,
     /// Name and version of the kernel.
     pub kernel: String,
     /// Version of `iperf3`.
@@ -35,32 +35,32 @@ pub struct Machine {
 impl Machine {
     /// Collects information about this machine. Values that cannot be determined are set to
     /// `unknown`.
-    pub fn of_now(shutdown: &Shutdown) -> Result<Self> {
-        super::child::go_on(shutdown)?;
-        let told = |program: &str, arguments: &str| {
+    pub fn detect(shutdown: &Shutdown) -> Result<Self> {
+        super::child::check_interrupted(shutdown)?;
+        let command_output = |program: &str, arguments: &str| {
             let mut command = Command::new(program);
             let source = Path::new(env!("CARGO_MANIFEST_DIR"));
             command.args(arguments.split(' ')).current_dir(source);
-            let told = run(&mut command, ANSWER, shutdown).unwrap_or_default();
-            let line = told.lines().next().unwrap_or_default().trim();
+            let command_output = run(&mut command, COMMAND_TIMEOUT, shutdown).unwrap_or_default();
+            let line = command_output.lines().next().unwrap_or_default().trim();
             if line.is_empty() { "unknown" } else { line }.to_owned()
         };
-        let information = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         Ok(Self {
-            date: told("date", "-u +%Y-%m-%dT%H:%M:%SZ"),
-            commit: told("git", "describe --always --dirty --abbrev=12 --exclude *"),
-            processor: model(&information).unwrap_or_else(|| "unknown".to_owned()),
-            processors: std::thread::available_parallelism().map_or(1, usize::from),
-            kernel: told("uname", "-sr"),
-            iperf3: told("iperf3", "--version"),
-            rustc: told("rustc", "--version"),
+            date: command_output("date", "-u +%Y-%m-%dT%H:%M:%SZ"),
+            commit: command_output("git", "describe --always --dirty --abbrev=12 --exclude *"),
+            cpu_model: parse_cpu_model(&cpuinfo).unwrap_or_else(|| "unknown".to_owned()),
+            cpu_count: std::thread::available_parallelism().map_or(1, usize::from),
+            kernel: command_output("uname", "-sr"),
+            iperf3: command_output("iperf3", "--version"),
+            rustc: command_output("rustc", "--version"),
         })
     }
 }
 
 /// Extracts the CPU model name from the contents of `/proc/cpuinfo`.
-fn model(information: &str) -> Option<String> {
-    information.lines().find_map(|line| {
+fn parse_cpu_model(cpuinfo: &str) -> Option<String> {
+    cpuinfo.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;
         (key.trim() == "model name").then(|| value.trim().to_owned())
     })
@@ -71,9 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processor_is_named_as_the_kernel_names_it() {
+    fn parses_cpu_model_from_cpuinfo() {
         let text = "processor\t: 0\nmodel name\t: A Processor @ 2.0GHz\nflags\t: aes\n";
-        assert_eq!(model(text).as_deref(), Some("A Processor @ 2.0GHz"));
-        assert_eq!(model("processor\t: 0\n"), None);
+        assert_eq!(
+            parse_cpu_model(text).as_deref(),
+            Some("A Processor @ 2.0GHz")
+        );
+        assert_eq!(parse_cpu_model("processor\t: 0\n"), None);
     }
 }

@@ -31,14 +31,14 @@ pub mod table;
 mod tunnel;
 mod wireguard;
 
-pub use self::install::Peer;
+pub use self::install::ThirdPartyVpn;
 pub use self::tunnel::DataPath;
 
 use std::net::Ipv4Addr;
 
 /// One of the two benchmark endpoints.
 #[derive(Debug)]
-struct End {
+struct Endpoint {
     /// The letter that identifies this endpoint in file and device names.
     letter: &'static str,
     namespace: &'static str,
@@ -49,25 +49,25 @@ struct End {
 }
 
 /// The endpoint that generates the load.
-const NEAR: End = End {
+const CLIENT: Endpoint = Endpoint {
     letter: "a",
     namespace: "getvpn-bench-a",
     outer: Ipv4Addr::new(10, 201, 0, 1),
     inner: Ipv4Addr::new(10, 209, 0, 1),
 };
 /// The endpoint that receives the load.
-const FAR: End = End {
+const SERVER: Endpoint = Endpoint {
     letter: "b",
     namespace: "getvpn-bench-b",
     outer: Ipv4Addr::new(10, 201, 0, 2),
     inner: Ipv4Addr::new(10, 209, 0, 2),
 };
 /// Each endpoint paired with its peer.
-const ENDS: [(&End, &End); 2] = [(&NEAR, &FAR), (&FAR, &NEAR)];
+const ENDPOINT_PAIRS: [(&Endpoint, &Endpoint); 2] = [(&CLIENT, &SERVER), (&SERVER, &CLIENT)];
 /// A subnet whose addresses are all local to the server endpoint, simulating the destinations in a
 /// large group. Data paths that assign overlay addresses cannot reach it.
-const MANY: &str = "10.201.4.0/22";
+const FAN_OUT_SUBNET: &str = "10.201.4.0/22";
 /// The number of destination addresses used from `FAN_OUT_SUBNET`.
-const DESTINATIONS: u32 = 1000;
+const FAN_OUT_DESTINATIONS: u32 = 1000;
 /// The name of the veth device at each endpoint.
-const WIRE: &str = "wire";
+const VETH_NAME: &str = "wire";

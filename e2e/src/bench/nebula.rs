@@ -9,39 +9,39 @@ use runtime::shutdown::Shutdown;
 
 use super::child::run;
 use super::daemons::Daemons;
-use super::{ENDS, End};
+use super::{ENDPOINT_PAIRS, Endpoint};
 
 /// The UDP port on which both endpoints listen.
 const PORT: u16 = 4242;
 /// The timeout for generating a certificate.
-const LIMIT: Duration = Duration::from_secs(10);
+const CERT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets up a Nebula tunnel between the two endpoints.
-pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
-    let mut daemons = Daemons::none()?;
+pub(super) fn start_tunnel(binary: &Path, shutdown: &Shutdown) -> Result<Daemons> {
+    let mut daemons = Daemons::new()?;
     let directory = daemons.directory().to_owned();
-    let certificates = |arguments: &[&str]| {
+    let nebula_cert = |arguments: &[&str]| {
         let mut command = Command::new("nebula-cert");
         command.args(arguments).current_dir(&directory);
-        run(&mut command, LIMIT, shutdown)
+        run(&mut command, CERT_TIMEOUT, shutdown)
     };
-    certificates(&["ca", "-name", "getvpn-bench"])?;
-    for (end, _) in ENDS {
-        let address = format!("{}/24", end.inner);
-        certificates(&["sign", "-name", end.letter, "-ip", &address])?;
+    nebula_cert(&["ca", "-name", "getvpn-bench"])?;
+    for (endpoint, _) in ENDPOINT_PAIRS {
+        let address = format!("{}/24", endpoint.inner);
+        nebula_cert(&["sign", "-name", endpoint.letter, "-ip", &address])?;
     }
-    for (end, other) in ENDS {
-        let text = configuration(end, other, &directory);
-        let file = daemons.write(&format!("{}.yaml", end.letter), &text)?;
+    for (endpoint, peer) in ENDPOINT_PAIRS {
+        let text = configuration(endpoint, peer, &directory);
+        let file = daemons.write(&format!("{}.yaml", endpoint.letter), &text)?;
         let file = file.to_str().context("path is not valid UTF-8")?;
-        daemons.start(end, program, &["-config", file], &[])?;
+        daemons.start(endpoint, binary, &["-config", file], &[])?;
     }
     Ok(daemons)
 }
 
-fn configuration(end: &End, other: &End, directory: &Path) -> String {
-    let (letter, directory) = (end.letter, directory.display());
-    let (inner, outer) = (other.inner, other.outer);
+fn configuration(endpoint: &Endpoint, peer: &Endpoint, directory: &Path) -> String {
+    let (letter, directory) = (endpoint.letter, directory.display());
+    let (inner, outer) = (peer.inner, peer.outer);
     format!(
         "pki:
   ca: {directory}/ca.crt

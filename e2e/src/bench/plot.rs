@@ -3,57 +3,57 @@
 use std::fmt::Write as _;
 
 use super::machine::Machine;
-use super::measure::Measure;
-use super::rounds::{Rounds, Spread};
+use super::measure::BenchMetric;
+use super::rounds::{MetricSummary, Rounds};
 use super::tunnel::DataPath;
 
 /// The number of panels per row.
 const COLUMNS: usize = 2;
 /// Widths of a panel, of the labels left of its bars, and of the values right of its bars.
-const WIDTH: f64 = 520.0;
-const NAMES: f64 = 118.0;
-const VALUES: f64 = 78.0;
+const PANEL_WIDTH: f64 = 520.0;
+const LABEL_WIDTH: f64 = 118.0;
+const VALUE_WIDTH: f64 = 78.0;
 /// Height of a panel's title, and of a bar with the gap below it.
-const TITLE: f64 = 34.0;
-const BAR: f64 = 22.0;
+const TITLE_HEIGHT: f64 = 34.0;
+const BAR_HEIGHT: f64 = 22.0;
 /// The spacing around and between panels.
 const GAP: f64 = 26.0;
 /// The height of the plot's header, which holds the title and legend.
-const HEAD: f64 = 92.0;
+const HEADER_HEIGHT: f64 = 92.0;
 
-const OURS: &str = "#1f6fb2";
-const THEIRS: &str = "#c58a35";
-const BARE: &str = "#9aa3ab";
-const TEXT: &str = "#1c2126";
-const FAINT: &str = "#5c666f";
+const GETVPN_COLOUR: &str = "#1f6fb2";
+const THIRD_PARTY_COLOUR: &str = "#c58a35";
+const NO_TUNNEL_COLOUR: &str = "#9aa3ab";
+const TEXT_COLOUR: &str = "#1c2126";
+const MUTED_TEXT_COLOUR: &str = "#5c666f";
 
-pub fn svg(machine: &Machine, rounds: &Rounds) -> String {
+pub fn render_svg(machine: &Machine, rounds: &Rounds) -> String {
     let paths = rounds.paths();
-    let panels: Vec<Measure> = Measure::ALL
+    let panels: Vec<BenchMetric> = BenchMetric::ALL
         .into_iter()
-        .filter(|measure| {
+        .filter(|metric| {
             paths
                 .iter()
-                .any(|path| rounds.spread(*path, *measure).is_some())
+                .any(|path| rounds.summary(*path, *metric).is_some())
         })
         .collect();
-    let panel = TITLE + BAR * paths.len() as f64;
+    let panel = TITLE_HEIGHT + BAR_HEIGHT * paths.len() as f64;
     let lines = panels.len().div_ceil(COLUMNS) as f64;
     let columns = COLUMNS as f64;
-    let width = GAP + columns * (WIDTH + GAP);
-    let height = HEAD + lines * (panel + GAP);
+    let width = GAP + columns * (PANEL_WIDTH + GAP);
+    let height = HEADER_HEIGHT + lines * (panel + GAP);
     let mut text = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" \
-         height=\"{height}\" font-family=\"system-ui, 'DejaVu Sans', sans-serif\" font-size=\"13\" fill=\"{TEXT}\">\n\
+         height=\"{height}\" font-family=\"system-ui, 'DejaVu Sans', sans-serif\" font-size=\"13\" fill=\"{TEXT_COLOUR}\">\n\
          <title>getvpn and other data paths on one machine</title>\n\
          <rect width=\"100%\" height=\"100%\" fill=\"#ffffff\"/>\n"
     );
-    head(&mut text, machine, rounds);
-    for (number, measure) in panels.into_iter().enumerate() {
-        let x = GAP + (number % COLUMNS) as f64 * (WIDTH + GAP);
-        let y = HEAD + (number / COLUMNS) as f64 * (panel + GAP);
+    draw_header(&mut text, machine, rounds);
+    for (number, metric) in panels.into_iter().enumerate() {
+        let x = GAP + (number % COLUMNS) as f64 * (PANEL_WIDTH + GAP);
+        let y = HEADER_HEIGHT + (number / COLUMNS) as f64 * (panel + GAP);
         let _ = writeln!(text, "<g transform=\"translate({x} {y})\">");
-        draw(&mut text, measure, &paths, rounds);
+        draw_panel(&mut text, metric, &paths, rounds);
         text.push_str("</g>\n");
     }
     text.push_str("</svg>\n");
@@ -61,17 +61,17 @@ pub fn svg(machine: &Machine, rounds: &Rounds) -> String {
 }
 
 /// Draws the title, machine description and legend.
-fn head(text: &mut String, machine: &Machine, rounds: &Rounds) {
+fn draw_header(text: &mut String, machine: &Machine, rounds: &Rounds) {
     let day = machine.date.split('T').next().unwrap_or_default();
     let number = rounds.all.iter().map(|round| round.number).max();
     let _ = writeln!(
         text,
         "<text x=\"{GAP}\" y=\"32\" font-size=\"18\" font-weight=\"600\">Data paths between two namespaces of one machine</text>\n\
-         <text x=\"{GAP}\" y=\"52\" fill=\"{FAINT}\">{}</text>",
-        escaped(&format!(
+         <text x=\"{GAP}\" y=\"52\" fill=\"{MUTED_TEXT_COLOUR}\">{}</text>",
+        escape_xml(&format!(
             "{}, {} processors, {}; getvpn {}; {day}; rounds: {}",
-            machine.processor,
-            machine.processors,
+            machine.cpu_model,
+            machine.cpu_count,
             machine.kernel,
             machine.commit,
             number.unwrap_or(0)
@@ -79,9 +79,9 @@ fn head(text: &mut String, machine: &Machine, rounds: &Rounds) {
     );
     let mut x = GAP;
     for (colour, name) in [
-        (OURS, "getvpn"),
-        (THEIRS, "other VPNs"),
-        (BARE, "no tunnel"),
+        (GETVPN_COLOUR, "getvpn"),
+        (THIRD_PARTY_COLOUR, "other VPNs"),
+        (NO_TUNNEL_COLOUR, "no tunnel"),
     ] {
         let _ = writeln!(
             text,
@@ -92,99 +92,99 @@ fn head(text: &mut String, machine: &Machine, rounds: &Rounds) {
     }
     let _ = writeln!(
         text,
-        "<path d=\"M{x} 71h24m-24 -4v8m24 -8v8\" stroke=\"{TEXT}\" fill=\"none\"/>\
+        "<path d=\"M{x} 71h24m-24 -4v8m24 -8v8\" stroke=\"{TEXT_COLOUR}\" fill=\"none\"/>\
          <text x=\"{}\" y=\"76\">bar: median of the rounds; line: least to most</text>",
         x + 32.0
     );
 }
 
 /// Draws the panel for one metric with its top left corner at the origin.
-fn draw(text: &mut String, measure: Measure, paths: &[DataPath], rounds: &Rounds) {
-    let better = if measure.more_is_better() {
+fn draw_panel(text: &mut String, metric: BenchMetric, paths: &[DataPath], rounds: &Rounds) {
+    let better = if metric.higher_is_better() {
         "more is better"
     } else {
         "less is better"
     };
     let _ = writeln!(
         text,
-        "<text x=\"0\" y=\"16\" font-weight=\"600\">{}, {}<tspan dx=\"6\" font-weight=\"400\" fill=\"{FAINT}\">({better})</tspan></text>",
-        escaped(measure.title()),
-        escaped(measure.unit())
+        "<text x=\"0\" y=\"16\" font-weight=\"600\">{}, {}<tspan dx=\"6\" font-weight=\"400\" fill=\"{MUTED_TEXT_COLOUR}\">({better})</tspan></text>",
+        escape_xml(metric.title()),
+        escape_xml(metric.unit())
     );
-    let spreads: Vec<(DataPath, Option<Spread>)> = paths
+    let spreads: Vec<(DataPath, Option<MetricSummary>)> = paths
         .iter()
-        .map(|path| (*path, rounds.spread(*path, measure)))
+        .map(|path| (*path, rounds.summary(*path, metric)))
         .collect();
-    let most = spreads
+    let max = spreads
         .iter()
-        .filter_map(|(_, spread)| spread.map(|it| it.most))
+        .filter_map(|(_, spread)| spread.map(|it| it.max))
         .fold(0.0, f64::max);
-    let scale = if most > 0.0 {
-        (WIDTH - NAMES - VALUES) / most
+    let scale = if max > 0.0 {
+        (PANEL_WIDTH - LABEL_WIDTH - VALUE_WIDTH) / max
     } else {
         0.0
     };
     for (number, (path, spread)) in spreads.iter().enumerate() {
-        let y = TITLE - 8.0 + BAR * number as f64;
+        let y = TITLE_HEIGHT - 8.0 + BAR_HEIGHT * number as f64;
         let _ = writeln!(
             text,
             "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{}</text>",
-            NAMES - 8.0,
+            LABEL_WIDTH - 8.0,
             y + 12.0,
-            escaped(path.name())
+            escape_xml(path.name())
         );
-        bar(text, measure, *path, *spread, y, scale);
+        draw_bar(text, metric, *path, *spread, y, scale);
     }
 }
 
-fn bar(
+fn draw_bar(
     text: &mut String,
-    measure: Measure,
+    metric: BenchMetric,
     path: DataPath,
-    spread: Option<Spread>,
+    spread: Option<MetricSummary>,
     y: f64,
     scale: f64,
 ) {
     let Some(spread) = spread else {
         let _ = writeln!(
             text,
-            "<text x=\"{NAMES}\" y=\"{}\" fill=\"{FAINT}\">none</text>",
+            "<text x=\"{LABEL_WIDTH}\" y=\"{}\" fill=\"{MUTED_TEXT_COLOUR}\">none</text>",
             y + 12.0
         );
         return;
     };
-    let at = |value: f64| NAMES + value * scale;
+    let x_for = |value: f64| LABEL_WIDTH + value * scale;
     let colour = match path {
-        DataPath::Veth => BARE,
-        DataPath::Getvpn | DataPath::GetvpnRaw | DataPath::GetvpnTwoQueues => OURS,
-        DataPath::Peer(_) => THEIRS,
+        DataPath::Veth => NO_TUNNEL_COLOUR,
+        DataPath::Getvpn | DataPath::GetvpnRaw | DataPath::GetvpnTwoQueues => GETVPN_COLOUR,
+        DataPath::ThirdParty(_) => THIRD_PARTY_COLOUR,
     };
     let _ = writeln!(
         text,
-        "<rect x=\"{NAMES}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"16\" fill=\"{colour}\"/>",
+        "<rect x=\"{LABEL_WIDTH}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"16\" fill=\"{colour}\"/>",
         spread.median * scale
     );
-    if spread.most > spread.least {
+    if spread.max > spread.min {
         let _ = writeln!(
             text,
-            "<path d=\"M{:.1} {:.1}H{:.1}m0 -4v8M{:.1} {:.1}v8\" stroke=\"{TEXT}\" fill=\"none\"/>",
-            at(spread.least),
+            "<path d=\"M{:.1} {:.1}H{:.1}m0 -4v8M{:.1} {:.1}v8\" stroke=\"{TEXT_COLOUR}\" fill=\"none\"/>",
+            x_for(spread.min),
             y + 8.0,
-            at(spread.most),
-            at(spread.least),
+            x_for(spread.max),
+            x_for(spread.min),
             y + 4.0
         );
     }
     let _ = writeln!(
         text,
         "<text x=\"{:.1}\" y=\"{}\">{}</text>",
-        at(spread.most) + 7.0,
+        x_for(spread.max) + 7.0,
         y + 12.0,
-        escaped(&measure.shown(spread.median))
+        escape_xml(&metric.format_value(spread.median))
     );
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
@@ -199,8 +199,8 @@ mod tests {
         Machine {
             date: "2026-01-02T03:04:05Z".to_owned(),
             commit: "0123456789ab".to_owned(),
-            processor: "A <Processor> & more".to_owned(),
-            processors: 2,
+            cpu_model: "A <Processor> & more".to_owned(),
+            cpu_count: 2,
             kernel: "Linux 6.1".to_owned(),
             iperf3: "iperf 3.12".to_owned(),
             rustc: "rustc 1.95.0".to_owned(),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     /// Returns the tags that are never closed, outermost first. Panics on a mismatched closing tag.
-    fn open(text: &str) -> Vec<String> {
+    fn unclosed_tags(text: &str) -> Vec<String> {
         let mut open: Vec<String> = Vec::new();
         for part in text.split('<').skip(1) {
             let (tag, content) = part.split_once('>').expect("tag has a closing bracket");
@@ -227,8 +227,8 @@ mod tests {
     #[test]
     fn the_plot_is_well_formed_and_shows_every_data_path() {
         let rounds = rounds(&[(8.0, 100.0), (6.0, 90.0)], &[(4.0, 200.0)]);
-        let text = svg(&machine(), &rounds);
-        assert_eq!(open(&text), Vec::<String>::new());
+        let text = render_svg(&machine(), &rounds);
+        assert_eq!(unclosed_tags(&text), Vec::<String>::new());
         assert!(text.contains("A &lt;Processor&gt; &amp; more"));
         // Expect four bars (two metrics for two data paths), three legend squares and the
         // background.
@@ -239,11 +239,11 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_that_is_nothing_draws_no_bar_of_no_number() {
-        let text = svg(&machine(), &rounds(&[(0.0, 0.0)], &[(0.0, 0.0)]));
+    fn zero_or_missing_values_render_without_nan() {
+        let text = render_svg(&machine(), &rounds(&[(0.0, 0.0)], &[(0.0, 0.0)]));
         assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
         assert_eq!(
-            open(&svg(&machine(), &Rounds::default())),
+            unclosed_tags(&render_svg(&machine(), &Rounds::default())),
             Vec::<String>::new()
         );
     }

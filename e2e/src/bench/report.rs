@@ -2,40 +2,40 @@
 
 use serde_json::{Map, Value, json};
 
-use super::install::Installed;
+use super::install::InstalledVpn;
 use super::machine::Machine;
-use super::measure::{Measure, Sample};
+use super::measure::{BenchMetric, Sample};
 use super::rounds::{Round, Rounds};
-use super::table::Missing;
+use super::table::SkippedPath;
 use super::tunnel::DataPath;
 
 pub fn report(
     machine: &Machine,
-    paths: &[(DataPath, Option<Installed>)],
+    paths: &[(DataPath, Option<InstalledVpn>)],
     rounds: &Rounds,
-    missing: &[Missing],
+    missing: &[SkippedPath],
 ) -> Value {
     json!({
         "date": machine.date,
         "commit": machine.commit,
         "machine": {
-            "processor": machine.processor,
-            "processors": machine.processors,
+            "processor": machine.cpu_model,
+            "processors": machine.cpu_count,
             "kernel": machine.kernel,
         },
         "versions": versions(machine, paths),
         "medians": medians(rounds),
-        "rounds": rounds.all.iter().map(round).collect::<Vec<_>>(),
+        "rounds": rounds.all.iter().map(round_to_json).collect::<Vec<_>>(),
         "missing": missing
             .iter()
-            .map(|it| json!({ "path": it.path.name(), "why": it.why }))
+            .map(|it| json!({ "path": it.path.name(), "why": it.reason }))
             .collect::<Vec<_>>(),
     })
 }
 
-fn versions(machine: &Machine, paths: &[(DataPath, Option<Installed>)]) -> Value {
-    let ours = format!("{} ({})", machine.commit, machine.rustc);
-    let mut versions = json!({ "getvpn": ours, "iperf3": machine.iperf3 });
+fn versions(machine: &Machine, paths: &[(DataPath, Option<InstalledVpn>)]) -> Value {
+    let getvpn_version = format!("{} ({})", machine.commit, machine.rustc);
+    let mut versions = json!({ "getvpn": getvpn_version, "iperf3": machine.iperf3 });
     for (path, installed) in paths {
         if let Some(installed) = installed {
             versions[path.name()] = json!(installed.version);
@@ -47,43 +47,43 @@ fn versions(machine: &Machine, paths: &[(DataPath, Option<Installed>)]) -> Value
 fn medians(rounds: &Rounds) -> Value {
     let mut all = json!({});
     for path in rounds.paths() {
-        let mut figures = json!({});
-        for measure in Measure::ALL {
-            if let Some(spread) = rounds.spread(path, measure) {
-                figures[measure.name()] = json!({
-                    "unit": measure.unit(),
+        let mut metrics = json!({});
+        for metric in BenchMetric::ALL {
+            if let Some(spread) = rounds.summary(path, metric) {
+                metrics[metric.name()] = json!({
+                    "unit": metric.unit(),
                     "median": spread.median,
-                    "least": spread.least,
-                    "most": spread.most,
+                    "least": spread.min,
+                    "most": spread.max,
                     "rounds": spread.rounds,
                 });
             }
         }
-        all[path.name()] = figures;
+        all[path.name()] = metrics;
     }
     all
 }
 
-fn round(round: &Round) -> Value {
+fn round_to_json(round: &Round) -> Value {
     json!({
         "path": round.path.name(),
         "round": round.number,
         "failure": round.failure,
-        "samples": round.samples.iter().map(sample).collect::<Vec<_>>(),
+        "samples": round.samples.iter().map(sample_to_json).collect::<Vec<_>>(),
     })
 }
 
-fn sample(sample: &Sample) -> Value {
+fn sample_to_json(sample: &Sample) -> Value {
     let values: Map<String, Value> = sample
         .values
         .iter()
-        .map(|(measure, value)| (measure.name().to_owned(), json!(value)))
+        .map(|(metric, value)| (metric.name().to_owned(), json!(value)))
         .collect();
     json!({
         "load": sample.load.title(),
         "values": values,
-        "shareOfOthers": sample.others,
-        "repeated": sample.repeated,
+        "shareOfOthers": sample.background_cpu,
+        "repeated": sample.retried,
     })
 }
 
@@ -97,8 +97,8 @@ mod tests {
         let machine = Machine {
             date: "2026-01-02T03:04:05Z".to_owned(),
             commit: "0123456789ab".to_owned(),
-            processor: "A Processor".to_owned(),
-            processors: 2,
+            cpu_model: "A Processor".to_owned(),
+            cpu_count: 2,
             kernel: "Linux 6.1".to_owned(),
             iperf3: "iperf 3.12".to_owned(),
             rustc: "rustc 1.95.0".to_owned(),

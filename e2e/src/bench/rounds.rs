@@ -7,41 +7,43 @@ use anyhow::{Context, Result};
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 
-use super::child::go_on;
-use super::install::Installed;
-use super::link::{Link, Turn};
-use super::measure::{Effort, LARGE, Load, Measure, SMALL, Sample};
-use super::quiet::{DISTURBS, Others};
+use super::child::check_interrupted;
+use super::install::InstalledVpn;
+use super::link::{BenchLock, VethLink};
+use super::measure::{BenchMetric, LARGE_PAYLOAD, Load, SMALL_PAYLOAD, Sample, SampleSettings};
+use super::quiet::{BackgroundLoad, MAX_BACKGROUND_CPU};
 use super::stream::Streams;
 use super::tunnel::{DataPath, Tunnel};
-use super::{DESTINATIONS, ENDS, FAR, MANY, datagrams, round_trip, stream};
-use crate::load::process::Usage;
-use crate::load::stats::Times;
+use super::{
+    ENDPOINT_PAIRS, FAN_OUT_DESTINATIONS, FAN_OUT_SUBNET, SERVER, datagrams, round_trip, stream,
+};
+use crate::load::process::ResourceUsage;
+use crate::load::stats::Latencies;
 
-pub use super::statistics::{Ratio, Round, Rounds, Spread};
+pub use super::statistics::{MetricSummary, Ratio, Round, Rounds};
 
 /// The configuration of a benchmark run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct BenchPlan {
     /// The data paths in measurement order, each with its installation if it is a third-party VPN.
-    pub paths: Vec<(DataPath, Option<Installed>)>,
+    pub paths: Vec<(DataPath, Option<InstalledVpn>)>,
     pub rounds: u32,
     /// The durations and iteration counts of the loads.
-    pub effort: Effort,
+    pub settings: SampleSettings,
     /// The directory containing the getvpn binaries.
-    pub programs: PathBuf,
+    pub bin_dir: PathBuf,
 }
 
 /// Runs all rounds. If a data path fails, the failure is reported and the run continues.
 ///
 /// Fails if another benchmark is running, the namespaces cannot be created, or the user interrupts
 /// the run.
-pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
-    let _turn = Turn::take()?;
+pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
+    let _lock = BenchLock::acquire()?;
     let mut rounds = Rounds::default();
     for number in 1..=plan.rounds {
         for (path, installed) in &plan.paths {
-            go_on(shutdown)?;
+            check_interrupted(shutdown)?;
             progress.begin(&format!("round {number} of {}: {path}", plan.rounds));
             let mut round = Round {
                 path: *path,
@@ -49,10 +51,11 @@ pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<
                 samples: Vec::new(),
                 failure: None,
             };
-            let outcome = measure(plan, installed.as_ref(), &mut round, progress, shutdown);
-            go_on(shutdown)?;
+            let outcome =
+                measure_data_path(plan, installed.as_ref(), &mut round, progress, shutdown);
+            check_interrupted(shutdown)?;
             match outcome {
-                Ok(()) => progress.done(&told(&round)),
+                Ok(()) => progress.done(&format_summary(&round)),
                 Err(error) => {
                     progress.failed();
                     progress.line(&format!("      {error:#}"));
@@ -66,20 +69,20 @@ pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<
 }
 
 /// Sets up one data path, measures it under every load and tears it down.
-fn measure(
-    plan: &Plan,
-    installed: Option<&Installed>,
+fn measure_data_path(
+    plan: &BenchPlan,
+    installed: Option<&InstalledVpn>,
     round: &mut Round,
     progress: &Progress,
     shutdown: &Shutdown,
 ) -> Result<()> {
     // Locals drop in reverse order, so the tunnel is torn down before the link.
-    let _link = Link::lay(shutdown)?;
-    let tunnel = Tunnel::up(round.path, &plan.programs, installed, shutdown)?;
+    let _link = VethLink::create(shutdown)?;
+    let tunnel = Tunnel::start(round.path, &plan.bin_dir, installed, shutdown)?;
     for load in Load::ALL {
-        go_on(shutdown)?;
+        check_interrupted(shutdown)?;
         progress.update(&format!("({})", load.title()));
-        let sample = steady(&plan.effort, &tunnel, load, shutdown)?;
+        let sample = sample_when_idle(&plan.settings, &tunnel, load, shutdown)?;
         round.samples.push(sample);
     }
     Ok(())
@@ -87,121 +90,150 @@ fn measure(
 
 /// Waits for the machine to be idle and takes a sample. Retries once if background CPU usage was
 /// too high.
-fn steady(effort: &Effort, tunnel: &Tunnel, load: Load, shutdown: &Shutdown) -> Result<Sample> {
-    let others = Others::than(&tunnel.daemons());
-    let mut repeated = false;
+fn sample_when_idle(
+    settings: &SampleSettings,
+    tunnel: &Tunnel,
+    load: Load,
+    shutdown: &Shutdown,
+) -> Result<Sample> {
+    let background = BackgroundLoad::excluding(&tunnel.daemon_pids());
+    let mut retried = false;
     loop {
-        others.wait_for_quiet(effort.quiet, shutdown)?;
-        let mark = others.mark();
-        let values = sample(effort, tunnel, load, shutdown)?;
-        let share = others.share_since(&mark);
-        if share > DISTURBS && !repeated && !effort.quiet.is_zero() {
-            repeated = true;
+        background.wait_until_idle(settings.idle_timeout, shutdown)?;
+        let snapshot = background.snapshot();
+        let values = apply_load(settings, tunnel, load, shutdown)?;
+        let share = background.cpu_share_since(&snapshot);
+        if share > MAX_BACKGROUND_CPU && !retried && !settings.idle_timeout.is_zero() {
+            retried = true;
             continue;
         }
         return Ok(Sample {
             load,
             values,
-            others: share,
-            repeated,
+            background_cpu: share,
+            retried,
         });
     }
 }
 
-fn sample(
-    effort: &Effort,
+fn apply_load(
+    settings: &SampleSettings,
     tunnel: &Tunnel,
     load: Load,
     shutdown: &Shutdown,
-) -> Result<Vec<(Measure, f64)>> {
-    let to = tunnel.destination();
-    let daemons = tunnel.daemons();
-    let streams = |streams| stream::measure(to, streams, effort.stream_seconds, &daemons, shutdown);
+) -> Result<Vec<(BenchMetric, f64)>> {
+    let destination = tunnel.destination();
+    let daemons = tunnel.daemon_pids();
+    let streams = |streams| {
+        stream::measure(
+            destination,
+            streams,
+            settings.stream_seconds,
+            &daemons,
+            shutdown,
+        )
+    };
     match load {
         Load::Idle => {
             let mut values = Vec::new();
-            if let Tunnel::Ours(members) = tunnel
-                && let Some(time) = members.first_packet
+            if let Tunnel::Getvpn(members) = tunnel
+                && let Some(time) = members.time_to_first_packet
             {
-                values.push((Measure::FirstPacket, time.as_secs_f64() * 1e3));
+                values.push((BenchMetric::TimeToFirstPacket, time.as_secs_f64() * 1e3));
             }
             if !daemons.is_empty() {
-                let resident = Usage::of(&daemons)?.resident as f64 / ENDS.len() as f64;
-                values.push((Measure::Memory, resident / f64::from(1 << 20)));
+                let resident = ResourceUsage::from_pids(&daemons)?.rss_bytes as f64
+                    / ENDPOINT_PAIRS.len() as f64;
+                values.push((BenchMetric::Memory, resident / f64::from(1 << 20)));
             }
             Ok(values)
         }
         Load::RoundTrip => {
-            let times = round_trip::measure(to, effort.round_trips)?;
-            let figures = [Measure::RoundTrip, Measure::RoundTripSlow];
-            Ok(percentiles(&times, figures))
+            let times = round_trip::measure(destination, settings.round_trips)?;
+            let metrics = [BenchMetric::RttMedian, BenchMetric::RttP99];
+            Ok(percentiles(&times, metrics))
         }
         Load::RoundTripLoaded => {
-            let times = stream::beside(to, shutdown, || {
-                round_trip::measure(to, effort.round_trips / 2)
+            let times = stream::with_background_stream(destination, shutdown, || {
+                round_trip::measure(destination, settings.round_trips / 2)
             })?;
-            let figures = [Measure::RoundTripLoaded, Measure::RoundTripLoadedSlow];
-            Ok(percentiles(&times, figures))
+            let metrics = [BenchMetric::LoadedRttMedian, BenchMetric::LoadedRttP99];
+            Ok(percentiles(&times, metrics))
         }
         Load::Tcp(count) => {
-            let flow = streams(Streams::There(count))?;
-            let (rate, processor) = match count {
-                1 => (Measure::TcpOne, Some(Measure::ProcessorOne)),
-                4 => (Measure::TcpFour, Some(Measure::ProcessorFour)),
-                _ => (Measure::TcpEight, None),
+            let flow = streams(Streams::OneWay(count))?;
+            let (rate, cpu_metric) = match count {
+                1 => (BenchMetric::TcpOneStream, Some(BenchMetric::CpuOneStream)),
+                4 => (
+                    BenchMetric::TcpFourStreams,
+                    Some(BenchMetric::CpuFourStreams),
+                ),
+                _ => (BenchMetric::TcpEightStreams, None),
             };
             let mut values = vec![(rate, flow.rate)];
-            values.extend(processor.zip(flow.processor));
+            values.extend(cpu_metric.zip(flow.cpu_per_gbit));
             Ok(values)
         }
-        Load::TcpBoth => Ok(vec![(Measure::TcpBoth, streams(Streams::Both)?.rate)]),
-        Load::WithoutLoss(size) => {
-            let measure = if size == LARGE {
-                Measure::LargeWithoutLoss
+        Load::TcpBidirectional => Ok(vec![(
+            BenchMetric::TcpBidirectional,
+            streams(Streams::Bidirectional)?.rate,
+        )]),
+        Load::LosslessUdp(size) => {
+            let metric = if size == LARGE_PAYLOAD {
+                BenchMetric::LosslessRateLarge
             } else {
-                Measure::SmallWithoutLoss
+                BenchMetric::LosslessRateSmall
             };
-            let rate = datagrams::without_loss(to, size, effort.trial, effort.trials, shutdown)?;
-            Ok(vec![(measure, rate)])
+            let rate = datagrams::max_lossless_rate(
+                destination,
+                size,
+                settings.trial_duration,
+                settings.max_trials,
+                shutdown,
+            )?;
+            Ok(vec![(metric, rate)])
         }
         Load::Flood => {
-            let trial = datagrams::send(&[to], SMALL, effort.flood, None)?;
-            Ok(vec![(Measure::Flood, trial.received)])
+            let trial =
+                datagrams::send(&[destination], SMALL_PAYLOAD, settings.flood_duration, None)?;
+            Ok(vec![(BenchMetric::Flood, trial.received)])
         }
         // Skip data paths with overlay addresses, because they do not route the fan-out subnet.
-        Load::FloodToMany if to != FAR.outer => Ok(Vec::new()),
-        Load::FloodToMany => {
-            let (network, _) = MANY
+        Load::FanOutFlood if destination != SERVER.outer => Ok(Vec::new()),
+        Load::FanOutFlood => {
+            let (network, _) = FAN_OUT_SUBNET
                 .split_once('/')
                 .context("fan-out subnet is not in CIDR notation")?;
             let first = u32::from(network.parse::<Ipv4Addr>()?) + 1;
-            let all: Vec<_> = (first..first + DESTINATIONS).map(Ipv4Addr::from).collect();
-            let trial = datagrams::send(&all, SMALL, effort.flood, None)?;
-            Ok(vec![(Measure::FloodToMany, trial.received)])
+            let all: Vec<_> = (first..first + FAN_OUT_DESTINATIONS)
+                .map(Ipv4Addr::from)
+                .collect();
+            let trial = datagrams::send(&all, SMALL_PAYLOAD, settings.flood_duration, None)?;
+            Ok(vec![(BenchMetric::FanOutFlood, trial.received)])
         }
     }
 }
 
 /// Returns the median and the 99th percentile in microseconds.
-fn percentiles(times: &Times, [median, slow]: [Measure; 2]) -> Vec<(Measure, f64)> {
-    let of =
-        |(measure, per_mille)| Some((measure, times.percentile(per_mille)?.as_secs_f64() * 1e6));
-    let figures = [(median, 500), (slow, 990)];
-    figures.into_iter().filter_map(of).collect()
+fn percentiles(times: &Latencies, [median, p99]: [BenchMetric; 2]) -> Vec<(BenchMetric, f64)> {
+    let to_value =
+        |(metric, per_mille)| Some((metric, times.percentile(per_mille)?.as_secs_f64() * 1e6));
+    let metrics = [(median, 500), (p99, 990)];
+    metrics.into_iter().filter_map(to_value).collect()
 }
 
 /// Formats a one-line summary of `round` for the progress output.
-fn told(round: &Round) -> String {
-    let value = |measure: Measure| match round.value(measure) {
-        Some(value) => measure.shown(value),
+fn format_summary(round: &Round) -> String {
+    let value = |metric: BenchMetric| match round.value(metric) {
+        Some(value) => metric.format_value(value),
         None => "–".to_owned(),
     };
     format!(
         "TCP {} and {} Gbit/s, UDP {} and {} packets/s, round trip {} µs",
-        value(Measure::TcpOne),
-        value(Measure::TcpFour),
-        value(Measure::SmallWithoutLoss),
-        value(Measure::LargeWithoutLoss),
-        value(Measure::RoundTrip),
+        value(BenchMetric::TcpOneStream),
+        value(BenchMetric::TcpFourStreams),
+        value(BenchMetric::LosslessRateSmall),
+        value(BenchMetric::LosslessRateLarge),
+        value(BenchMetric::RttMedian),
     )
 }

@@ -1,13 +1,13 @@
 //! Chooses the rates to try when searching for the highest lossless rate. Performs no I/O.
 
 /// The maximum fraction of datagrams that a successful trial may lose.
-const LOSS: f64 = 0.005;
+const MAX_LOSS: f64 = 0.005;
 /// The fraction of the target rate that the sender must exceed for a trial to succeed.
-const PACE: f64 = 0.9;
+const MIN_SEND_RATIO: f64 = 0.9;
 /// The ratio of upper to lower bound at which the search stops.
-const CLOSE: f64 = 1.04;
+const CONVERGENCE_RATIO: f64 = 1.04;
 /// The minimum rate of the first trial, in datagrams per second.
-const LEAST: f64 = 1000.0;
+const MIN_INITIAL_RATE: f64 = 1000.0;
 
 /// The send and receive rates of one trial, in datagrams per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -28,52 +28,54 @@ impl Trial {
 
 /// A search for the highest lossless rate, seeded with the result of an unpaced flood.
 #[derive(Debug, Clone)]
-pub(super) struct Search {
-    sustained: f64,
-    failed: f64,
-    next: Option<f64>,
-    left: u32,
+pub(super) struct RateSearch {
+    lower_bound: f64,
+    upper_bound: f64,
+    next_rate: Option<f64>,
+    trials_left: u32,
 }
 
-impl Search {
+impl RateSearch {
     /// Starts a search of at most `trials` trials at the receive rate of `flood`.
-    pub(super) fn after(flood: Trial, trials: u32) -> Self {
+    pub(super) fn from_flood(flood: Trial, trials: u32) -> Self {
         Self {
-            sustained: 0.0,
-            failed: flood.sent,
-            next: (trials > 0).then(|| flood.received.max(LEAST)),
-            left: trials,
+            lower_bound: 0.0,
+            upper_bound: flood.sent,
+            next_rate: (trials > 0).then(|| flood.received.max(MIN_INITIAL_RATE)),
+            trials_left: trials,
         }
     }
 
     /// Returns the next rate to try, or `None` if the search is finished.
-    pub(super) fn next(&self) -> Option<f64> {
-        self.next
+    pub(super) fn next_rate(&self) -> Option<f64> {
+        self.next_rate
     }
 
     /// Records the result of a trial at the rate returned by [`RateSearch::next_rate`].
-    pub(super) fn learn(&mut self, trial: Trial) {
-        let Some(rate) = self.next else {
+    pub(super) fn record(&mut self, trial: Trial) {
+        let Some(rate) = self.next_rate else {
             return;
         };
-        if trial.loss() <= LOSS && trial.sent > rate * PACE {
-            self.sustained = self.sustained.max(trial.sent);
+        if trial.loss() <= MAX_LOSS && trial.sent > rate * MIN_SEND_RATIO {
+            self.lower_bound = self.lower_bound.max(trial.sent);
         } else {
-            self.failed = self.failed.min(rate);
+            self.upper_bound = self.upper_bound.min(rate);
         }
-        self.left = self.left.saturating_sub(1);
-        self.next = if self.left == 0 || self.failed <= self.sustained * CLOSE {
+        self.trials_left = self.trials_left.saturating_sub(1);
+        self.next_rate = if self.trials_left == 0
+            || self.upper_bound <= self.lower_bound * CONVERGENCE_RATIO
+        {
             None
-        } else if self.sustained == 0.0 {
-            Some(self.failed * 0.6)
+        } else if self.lower_bound == 0.0 {
+            Some(self.upper_bound * 0.6)
         } else {
-            Some((self.sustained * 1.6).min(f64::midpoint(self.sustained, self.failed)))
+            Some((self.lower_bound * 1.6).min(f64::midpoint(self.lower_bound, self.upper_bound)))
         };
     }
 
     /// Returns the highest lossless rate found, or zero if every trial failed.
-    pub(super) fn found(&self) -> f64 {
-        self.sustained
+    pub(super) fn best_rate(&self) -> f64 {
+        self.lower_bound
     }
 }
 
@@ -83,17 +85,17 @@ mod tests {
 
     /// Runs a search on a simulated path limited to `capacity`. Returns the rate found and the
     /// number of trials.
-    fn find(capacity: f64, flood: Trial, trials: u32) -> (f64, u32) {
-        let mut search = Search::after(flood, trials);
+    fn simulate_search(capacity: f64, flood: Trial, trials: u32) -> (f64, u32) {
+        let mut search = RateSearch::from_flood(flood, trials);
         let mut tried = 0;
-        while let Some(rate) = search.next() {
+        while let Some(rate) = search.next_rate() {
             tried += 1;
-            search.learn(Trial {
+            search.record(Trial {
                 sent: rate,
                 received: rate.min(capacity),
             });
         }
-        (search.found(), tried)
+        (search.best_rate(), tried)
     }
 
     #[test]
@@ -107,37 +109,37 @@ mod tests {
                 sent: 400_000.0,
                 received: carried,
             };
-            let (found, tried) = find(capacity, flood, 12);
-            assert!(found <= capacity * (1.0 + LOSS) + 1.0, "{found}");
+            let (found, tried) = simulate_search(capacity, flood, 12);
+            assert!(found <= capacity * (1.0 + MAX_LOSS) + 1.0, "{found}");
             assert!(found > capacity * 0.9, "{found} of {capacity}");
             assert!(tried <= 12);
         }
     }
 
     #[test]
-    fn a_sender_that_cannot_keep_the_pace_proves_nothing() {
+    fn trial_fails_if_sender_misses_target_rate() {
         let flood = Trial {
             sent: 100_000.0,
             received: 100_000.0,
         };
-        let mut search = Search::after(flood, 3);
+        let mut search = RateSearch::from_flood(flood, 3);
         let slow = Trial {
             sent: 50_000.0,
             received: 50_000.0,
         };
-        search.learn(slow);
-        assert_eq!(search.found(), 0.0);
-        assert_eq!(search.next(), Some(60_000.0));
+        search.record(slow);
+        assert_eq!(search.best_rate(), 0.0);
+        assert_eq!(search.next_rate(), Some(60_000.0));
     }
 
     #[test]
-    fn the_number_of_trials_is_bounded_and_a_dead_path_carries_nothing() {
+    fn limits_trials_and_reports_zero_for_dead_path() {
         let dead = Trial {
             sent: 300_000.0,
             received: 0.0,
         };
-        assert_eq!(find(0.0, dead, 7), (0.0, 7));
-        assert_eq!(find(1e6, dead, 0), (0.0, 0));
+        assert_eq!(simulate_search(0.0, dead, 7), (0.0, 7));
+        assert_eq!(simulate_search(1e6, dead, 0), (0.0, 0));
         assert_eq!(
             Trial {
                 sent: 0.0,

@@ -1,6 +1,6 @@
 //! Computes medians, ranges and ratios across benchmark rounds.
 
-use super::measure::{Measure, Sample};
+use super::measure::{BenchMetric, Sample};
 use super::tunnel::DataPath;
 
 /// The results of one data path in one round.
@@ -16,20 +16,20 @@ pub struct Round {
 }
 
 impl Round {
-    pub(super) fn value(&self, measure: Measure) -> Option<f64> {
+    pub(super) fn value(&self, metric: BenchMetric) -> Option<f64> {
         self.samples
             .iter()
             .flat_map(|sample| &sample.values)
-            .find_map(|(of, value)| (*of == measure).then_some(*value))
+            .find_map(|(sampled, value)| (*sampled == metric).then_some(*value))
     }
 }
 
 /// The median and range of a metric across all rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Spread {
+pub struct MetricSummary {
     pub median: f64,
-    pub least: f64,
-    pub most: f64,
+    pub min: f64,
+    pub max: f64,
     /// The number of rounds that produced a value.
     pub rounds: usize,
 }
@@ -62,57 +62,61 @@ impl Rounds {
     }
 
     /// Returns the median and range of `metric` for `path`, or `None` if no round measured it.
-    pub fn spread(&self, path: DataPath, measure: Measure) -> Option<Spread> {
+    pub fn summary(&self, path: DataPath, metric: BenchMetric) -> Option<MetricSummary> {
         let mut values: Vec<f64> = self
             .all
             .iter()
             .filter(|round| round.path == path)
-            .filter_map(|round| round.value(measure))
+            .filter_map(|round| round.value(metric))
             .collect();
         values.sort_by(f64::total_cmp);
-        Some(Spread {
+        Some(MetricSummary {
             median: median(&values)?,
-            least: *values.first()?,
-            most: *values.last()?,
+            min: *values.first()?,
+            max: *values.last()?,
             rounds: values.len(),
         })
     }
 
     /// Returns the ratio of `first` to `second` for `metric`, or `None` if no round measured both.
-    pub fn ratio(&self, first: DataPath, second: DataPath, measure: Measure) -> Option<Ratio> {
-        let of = |path: DataPath, number: u32| {
+    pub fn ratio(&self, first: DataPath, second: DataPath, metric: BenchMetric) -> Option<Ratio> {
+        let value_in_round = |path: DataPath, number: u32| {
             self.all
                 .iter()
                 .find(|round| round.path == path && round.number == number)?
-                .value(measure)
+                .value(metric)
         };
         let rounds = self.all.iter().filter(|round| round.path == first);
         let ratios = rounds.filter_map(|round| {
-            let (own, theirs) = (round.value(measure)?, of(second, round.number)?);
-            (theirs > 0.0).then(|| own / theirs)
+            let (numerator, denominator) =
+                (round.value(metric)?, value_in_round(second, round.number)?);
+            (denominator > 0.0).then(|| numerator / denominator)
         });
-        let worst = if measure.more_is_better() {
+        let worst = if metric.higher_is_better() {
             ratios.reduce(f64::min)
         } else {
             ratios.reduce(f64::max)
         };
-        let theirs = self.spread(second, measure)?.median;
-        if theirs <= 0.0 {
+        let denominator = self.summary(second, metric)?.median;
+        if denominator <= 0.0 {
             return None;
         }
         Some(Ratio {
-            medians: self.spread(first, measure)?.median / theirs,
+            medians: self.summary(first, metric)?.median / denominator,
             worst: worst?,
         })
     }
 
     /// Returns the peak background CPU share, the number of noisy samples and the total number of
     /// samples. Discarded attempts are not counted.
-    pub fn disturbance(&self) -> (f64, usize, usize) {
+    pub fn background_load_stats(&self) -> (f64, usize, usize) {
         let samples = || self.all.iter().flat_map(|round| &round.samples);
-        let largest = samples().map(|sample| sample.others).fold(0.0, f64::max);
-        let disturbed = samples().filter(|sample| sample.others > super::quiet::DISTURBS);
-        (largest, disturbed.count(), samples().count())
+        let largest = samples()
+            .map(|sample| sample.background_cpu)
+            .fold(0.0, f64::max);
+        let noisy =
+            samples().filter(|sample| sample.background_cpu > super::quiet::MAX_BACKGROUND_CPU);
+        (largest, noisy.count(), samples().count())
     }
 }
 
@@ -128,25 +132,29 @@ fn median(sorted: &[f64]) -> Option<f64> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::install::Peer;
+    use super::super::install::ThirdPartyVpn;
     use super::super::measure::Load;
     use super::*;
 
-    pub(in super::super) const WIREGUARD: DataPath = DataPath::Peer(Peer::WireguardGo);
+    pub(in super::super) const WIREGUARD: DataPath =
+        DataPath::ThirdParty(ThirdPartyVpn::WireguardGo);
 
     /// Builds rounds for getvpn and WireGuard from pairs of throughput and round-trip time.
-    pub(in super::super) fn rounds(ours: &[(f64, f64)], theirs: &[(f64, f64)]) -> Rounds {
+    pub(in super::super) fn rounds(getvpn: &[(f64, f64)], wireguard: &[(f64, f64)]) -> Rounds {
         let mut all = Vec::new();
-        for (path, values) in [(DataPath::Getvpn, ours), (WIREGUARD, theirs)] {
+        for (path, values) in [(DataPath::Getvpn, getvpn), (WIREGUARD, wireguard)] {
             for (number, (rate, time)) in (1..).zip(values) {
                 all.push(Round {
                     path,
                     number,
                     samples: vec![Sample {
                         load: Load::Tcp(1),
-                        values: vec![(Measure::TcpOne, *rate), (Measure::RoundTrip, *time)],
-                        others: 0.01,
-                        repeated: false,
+                        values: vec![
+                            (BenchMetric::TcpOneStream, *rate),
+                            (BenchMetric::RttMedian, *time),
+                        ],
+                        background_cpu: 0.01,
+                        retried: false,
                     }],
                     failure: None,
                 });
@@ -156,51 +164,51 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_median_is_the_middle_of_the_rounds() {
+    fn computes_median_and_range_across_rounds() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0]), Some(3.0));
         assert_eq!(median(&[1.0, 3.0]), Some(2.0));
         assert_eq!(median(&[1.0, 2.0, 9.0]), Some(2.0));
         let rounds = rounds(&[(9.0, 1.0), (1.0, 1.0), (2.0, 1.0)], &[]);
-        let spread = rounds.spread(DataPath::Getvpn, Measure::TcpOne);
-        let wanted = Spread {
+        let spread = rounds.summary(DataPath::Getvpn, BenchMetric::TcpOneStream);
+        let expected = MetricSummary {
             median: 2.0,
-            least: 1.0,
-            most: 9.0,
+            min: 1.0,
+            max: 9.0,
             rounds: 3,
         };
-        assert_eq!(spread, Some(wanted));
-        assert_eq!(rounds.spread(WIREGUARD, Measure::TcpOne), None);
+        assert_eq!(spread, Some(expected));
+        assert_eq!(rounds.summary(WIREGUARD, BenchMetric::TcpOneStream), None);
     }
 
     #[test]
-    fn the_worst_round_is_the_least_where_more_is_better_and_the_most_where_less_is() {
+    fn worst_ratio_depends_on_whether_higher_is_better() {
         let rounds = rounds(
             &[(8.0, 100.0), (9.0, 150.0), (6.0, 90.0)],
             &[(4.0, 200.0), (3.0, 100.0), (4.0, 180.0)],
         );
-        let of = |measure| rounds.ratio(DataPath::Getvpn, WIREGUARD, measure);
-        let wanted = Ratio {
+        let ratio_for = |metric| rounds.ratio(DataPath::Getvpn, WIREGUARD, metric);
+        let expected = Ratio {
             medians: 2.0,
             worst: 1.5,
         };
-        assert_eq!(of(Measure::TcpOne), Some(wanted));
-        let slow = of(Measure::RoundTrip).expect("both paths measured the RTT");
-        assert_eq!(slow.worst, 1.5);
-        assert!((slow.medians - 100.0 / 180.0).abs() < 1e-9);
+        assert_eq!(ratio_for(BenchMetric::TcpOneStream), Some(expected));
+        let rtt = ratio_for(BenchMetric::RttMedian).expect("both paths measured the RTT");
+        assert_eq!(rtt.worst, 1.5);
+        assert!((rtt.medians - 100.0 / 180.0).abs() < 1e-9);
     }
 
     #[test]
     fn only_rounds_that_both_finished_are_compared() {
         let rounds = rounds(&[(8.0, 1.0), (1.0, 1.0)], &[(4.0, 1.0)]);
-        let ratio = rounds.ratio(DataPath::Getvpn, WIREGUARD, Measure::TcpOne);
+        let ratio = rounds.ratio(DataPath::Getvpn, WIREGUARD, BenchMetric::TcpOneStream);
         assert_eq!(ratio.map(|it| it.worst), Some(2.0));
         assert_eq!(
-            rounds.ratio(DataPath::Getvpn, WIREGUARD, Measure::Flood),
+            rounds.ratio(DataPath::Getvpn, WIREGUARD, BenchMetric::Flood),
             None
         );
         assert_eq!(
-            rounds.ratio(DataPath::Getvpn, DataPath::Veth, Measure::TcpOne),
+            rounds.ratio(DataPath::Getvpn, DataPath::Veth, BenchMetric::TcpOneStream),
             None
         );
     }

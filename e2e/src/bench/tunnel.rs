@@ -6,17 +6,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use processes::inside;
+use processes::netns_command;
 use runtime::shutdown::Shutdown;
 
-use super::child::{go_on, run};
+use super::child::{check_interrupted, run};
 use super::daemons::Daemons;
-use super::install::{Installed, Peer};
-use super::product::Members;
-use super::{FAR, NEAR, libipsec, nebula, openvpn, wireguard};
+use super::install::{InstalledVpn, ThirdPartyVpn};
+use super::product::MemberPair;
+use super::{CLIENT, SERVER, libipsec, nebula, openvpn, wireguard};
 
 /// The timeout for a new data path to start forwarding packets.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataPath {
@@ -28,7 +28,7 @@ pub enum DataPath {
     GetvpnRaw,
     /// Two group members with two packet queues each.
     GetvpnTwoQueues,
-    Peer(Peer),
+    ThirdParty(ThirdPartyVpn),
 }
 
 impl DataPath {
@@ -39,7 +39,7 @@ impl DataPath {
             Self::Getvpn => "getvpn",
             Self::GetvpnRaw => "getvpn, raw ESP",
             Self::GetvpnTwoQueues => "getvpn, two queues",
-            Self::Peer(peer) => peer.name(),
+            Self::ThirdParty(peer) => peer.name(),
         }
     }
 }
@@ -53,68 +53,69 @@ impl fmt::Display for DataPath {
 /// A running data path, torn down on drop.
 pub(super) enum Tunnel {
     None,
-    Ours(Members),
-    Theirs(Daemons),
+    Getvpn(MemberPair),
+    ThirdParty(Daemons),
 }
 
 impl Tunnel {
     /// Sets up a data path over a new veth link and waits until it forwards packets.
-    pub(super) fn up(
+    pub(super) fn start(
         path: DataPath,
-        programs: &Path,
-        installed: Option<&Installed>,
+        bin_dir: &Path,
+        installed: Option<&InstalledVpn>,
         shutdown: &Shutdown,
     ) -> Result<Self> {
-        let ours = |encapsulation, queues| Members::up(programs, encapsulation, queues, shutdown);
+        let start_getvpn =
+            |encapsulation, queues| MemberPair::start(bin_dir, encapsulation, queues, shutdown);
         let tunnel = match path {
             DataPath::Veth => Self::None,
-            DataPath::Getvpn => Self::Ours(ours("Udp", 1)?),
-            DataPath::GetvpnRaw => Self::Ours(ours("Raw", 1)?),
-            DataPath::GetvpnTwoQueues => Self::Ours(ours("Udp", 2)?),
-            DataPath::Peer(peer) => {
-                let program = &installed.context("the VPN is not installed")?.program;
-                Self::Theirs(match peer {
-                    Peer::WireguardGo | Peer::Boringtun | Peer::Gotatun => {
-                        wireguard::up(peer, program, shutdown)?
-                    }
-                    Peer::Nebula => nebula::up(program, shutdown)?,
-                    Peer::Openvpn => openvpn::up(program, shutdown)?,
-                    Peer::Strongswan => libipsec::up(program, shutdown)?,
+            DataPath::Getvpn => Self::Getvpn(start_getvpn("Udp", 1)?),
+            DataPath::GetvpnRaw => Self::Getvpn(start_getvpn("Raw", 1)?),
+            DataPath::GetvpnTwoQueues => Self::Getvpn(start_getvpn("Udp", 2)?),
+            DataPath::ThirdParty(vpn) => {
+                let binary = &installed.context("the VPN is not installed")?.binary;
+                Self::ThirdParty(match vpn {
+                    ThirdPartyVpn::WireguardGo
+                    | ThirdPartyVpn::Boringtun
+                    | ThirdPartyVpn::Gotatun => wireguard::start_tunnel(vpn, binary, shutdown)?,
+                    ThirdPartyVpn::Nebula => nebula::start_tunnel(binary, shutdown)?,
+                    ThirdPartyVpn::Openvpn => openvpn::start_tunnel(binary, shutdown)?,
+                    ThirdPartyVpn::Strongswan => libipsec::start_tunnel(binary, shutdown)?,
                 })
             }
         };
-        tunnel.wait_for_packets(shutdown)?;
+        tunnel.wait_for_connectivity(shutdown)?;
         Ok(tunnel)
     }
 
     /// Returns the address at which the client reaches the server through this tunnel.
     pub(super) fn destination(&self) -> Ipv4Addr {
         match self {
-            Self::None => FAR.outer,
-            Self::Ours(members) => members.destination,
-            Self::Theirs(_) => FAR.inner,
+            Self::None => SERVER.outer,
+            Self::Getvpn(members) => members.destination,
+            Self::ThirdParty(_) => SERVER.inner,
         }
     }
 
     /// Returns the PIDs whose CPU time is attributed to this data path.
-    pub(super) fn daemons(&self) -> Vec<u32> {
+    pub(super) fn daemon_pids(&self) -> Vec<u32> {
         match self {
             Self::None => Vec::new(),
-            Self::Ours(members) => members.ids.clone(),
-            Self::Theirs(daemons) => daemons.ids(),
+            Self::Getvpn(members) => members.pids.clone(),
+            Self::ThirdParty(daemons) => daemons.pids(),
         }
     }
 
     /// Waits until three pings in a row succeed. A path with partial loss is not ready yet.
-    fn wait_for_packets(&self, shutdown: &Shutdown) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_for_connectivity(&self, shutdown: &Shutdown) -> Result<()> {
+        let deadline = Instant::now() + CONNECTIVITY_TIMEOUT;
         loop {
-            let mut ping = inside(NEAR.namespace, "ping");
+            let mut ping = netns_command(CLIENT.namespace, "ping");
             ping.args(["-c", "3", "-i", "0.2", "-W", "1", "-q"])
                 .arg(self.destination().to_string());
-            let answer = run(&mut ping, PATIENCE, shutdown);
-            go_on(shutdown)?;
-            match answer {
+            let result = run(&mut ping, CONNECTIVITY_TIMEOUT, shutdown);
+            check_interrupted(shutdown)?;
+            match result {
                 Ok(text) if text.contains(" 0% packet loss") => return Ok(()),
                 Err(error) if Instant::now() > deadline => {
                     return Err(error).context("ping through the tunnel failed");

@@ -6,55 +6,70 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use processes::inside;
+use processes::netns_command;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
 use super::daemons::Daemons;
-use super::install::Peer;
+use super::install::ThirdPartyVpn;
 use super::link::ip;
-use super::{ENDS, End};
+use super::{ENDPOINT_PAIRS, Endpoint};
 
 /// The UDP port on which both endpoints listen.
 const PORT: u16 = 51820;
 /// The tunnel MTU, equal to the `wg-quick` default over Ethernet.
 const MTU: u16 = 1420;
 /// The timeout for a `wg` command.
-const LIMIT: Duration = Duration::from_secs(10);
+const WG_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets up a WireGuard tunnel between the two endpoints.
-pub(super) fn up(peer: Peer, program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
-    let mut daemons = Daemons::none()?;
+pub(super) fn start_tunnel(
+    vpn: ThirdPartyVpn,
+    binary: &Path,
+    shutdown: &Shutdown,
+) -> Result<Daemons> {
+    let mut daemons = Daemons::new()?;
     let mut public = Vec::new();
-    for (end, _) in ENDS {
-        let private = run(Command::new("wg").arg("genkey"), LIMIT, shutdown)?;
-        let file = daemons.write(&key_name(end), &private)?;
+    for (endpoint, _) in ENDPOINT_PAIRS {
+        let private = run(
+            Command::new("wg").arg("genkey"),
+            WG_COMMAND_TIMEOUT,
+            shutdown,
+        )?;
+        let file = daemons.write(&key_name(endpoint), &private)?;
         let script = format!("exec wg pubkey <'{}'", file.display());
         let mut command = Command::new("sh");
-        public.push(run(command.args(["-c", &script]), LIMIT, shutdown)?);
+        public.push(run(
+            command.args(["-c", &script]),
+            WG_COMMAND_TIMEOUT,
+            shutdown,
+        )?);
     }
-    for (end, _) in ENDS {
-        let device = device(end);
-        daemons.tidy(socket(end));
-        let (options, environment) = start_line(peer);
+    for (endpoint, _) in ENDPOINT_PAIRS {
+        let device = device_name(endpoint);
+        daemons.remove_now_and_on_drop(control_socket_path(endpoint));
+        let (options, environment) = launch_options(vpn);
         let arguments: Vec<&str> = options.split(' ').chain([&*device]).collect();
-        daemons.start(end, program, &arguments, environment)?;
+        daemons.start(endpoint, binary, &arguments, environment)?;
     }
-    for ((end, other), public) in ENDS.into_iter().zip(public.iter().rev()) {
-        configure(&mut daemons, end, other, public.trim(), shutdown)?;
+    for ((endpoint, remote), public) in ENDPOINT_PAIRS.into_iter().zip(public.iter().rev()) {
+        configure(&mut daemons, endpoint, remote, public.trim(), shutdown)?;
     }
     Ok(daemons)
 }
 
 /// Returns the arguments and environment variables that run `vpn` in the foreground.
-fn start_line(peer: Peer) -> (&'static str, &'static [(&'static str, &'static str)]) {
-    match peer {
-        Peer::Boringtun => (
+fn launch_options(vpn: ThirdPartyVpn) -> (&'static str, &'static [(&'static str, &'static str)]) {
+    match vpn {
+        ThirdPartyVpn::Boringtun => (
             "--foreground --threads 2 --disable-drop-privileges --verbosity error",
             &[],
         ),
-        Peer::Gotatun => ("--foreground --disable-drop-privileges", &[]),
-        Peer::WireguardGo | Peer::Nebula | Peer::Openvpn | Peer::Strongswan => (
+        ThirdPartyVpn::Gotatun => ("--foreground --disable-drop-privileges", &[]),
+        ThirdPartyVpn::WireguardGo
+        | ThirdPartyVpn::Nebula
+        | ThirdPartyVpn::Openvpn
+        | ThirdPartyVpn::Strongswan => (
             "-f",
             &[
                 ("LOG_LEVEL", "error"),
@@ -68,49 +83,49 @@ fn start_line(peer: Peer) -> (&'static str, &'static [(&'static str, &'static st
 
 fn configure(
     daemons: &mut Daemons,
-    end: &End,
-    other: &End,
+    endpoint: &Endpoint,
+    remote: &Endpoint,
     public: &str,
     shutdown: &Shutdown,
 ) -> Result<()> {
-    let device = device(end);
-    let key = daemons.directory().join(key_name(end));
+    let device = device_name(endpoint);
+    let key = daemons.directory().join(key_name(endpoint));
     daemons.wait_for("waiting for the WireGuard device", shutdown, || {
         ensure!(
-            socket(end).exists(),
+            control_socket_path(endpoint).exists(),
             "the WireGuard control socket does not exist"
         );
-        let mut command = inside(end.namespace, "wg");
+        let mut command = netns_command(endpoint.namespace, "wg");
         command
             .args(["set", &device, "private-key"])
             .arg(&key)
             .args(["listen-port", &PORT.to_string(), "peer", public])
-            .args(["allowed-ips", &format!("{}/32", other.inner)])
-            .args(["endpoint", &format!("{}:{PORT}", other.outer)]);
-        run(&mut command, LIMIT, shutdown).map(drop)
+            .args(["allowed-ips", &format!("{}/32", remote.inner)])
+            .args(["endpoint", &format!("{}:{PORT}", remote.outer)]);
+        run(&mut command, WG_COMMAND_TIMEOUT, shutdown).map(drop)
     })?;
-    let inner = end.inner;
+    let inner = endpoint.inner;
     for arguments in [
         format!("address add {inner}/32 dev {device}"),
         format!("link set {device} mtu {MTU} up"),
-        format!("route add {}/32 dev {device}", other.inner),
+        format!("route add {}/32 dev {device}", remote.inner),
     ] {
-        ip(end.namespace, &arguments, shutdown)
+        ip(endpoint.namespace, &arguments, shutdown)
             .context("failed to configure the WireGuard device")?;
     }
     Ok(())
 }
 
-fn key_name(end: &End) -> String {
-    format!("{}.key", end.letter)
+fn key_name(endpoint: &Endpoint) -> String {
+    format!("{}.key", endpoint.letter)
 }
 
 /// Returns a device name that is unlikely to collide, because the WireGuard control sockets of all
 /// namespaces share one directory.
-fn device(end: &End) -> String {
-    format!("getvpnbench{}", end.letter)
+fn device_name(endpoint: &Endpoint) -> String {
+    format!("getvpnbench{}", endpoint.letter)
 }
 
-fn socket(end: &End) -> PathBuf {
-    PathBuf::from(format!("/var/run/wireguard/{}.sock", device(end)))
+fn control_socket_path(endpoint: &Endpoint) -> PathBuf {
+    PathBuf::from(format!("/var/run/wireguard/{}.sock", device_name(endpoint)))
 }

@@ -13,12 +13,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum as _};
-use e2e::bench::install::Installed;
+use e2e::bench::install::InstalledVpn;
 use e2e::bench::machine::Machine;
-use e2e::bench::measure::Effort;
-use e2e::bench::rounds::{self, Plan};
-use e2e::bench::table::{self, Missing};
-use e2e::bench::{DataPath, Peer, plot, report};
+use e2e::bench::measure::SampleSettings;
+use e2e::bench::rounds::{self, BenchPlan};
+use e2e::bench::table::{self, SkippedPath};
+use e2e::bench::{DataPath, ThirdPartyVpn, plot, report};
 use e2e::program;
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
@@ -35,7 +35,7 @@ struct Arguments {
     peers: bool,
     /// Also measure this third-party VPN; may be repeated
     #[arg(long = "peer", value_name = "NAME", conflicts_with = "peers")]
-    chosen: Vec<Peer>,
+    chosen: Vec<ThirdPartyVpn>,
     /// Number of rounds; each round measures every data path once
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=20))]
     rounds: Option<u32>,
@@ -69,40 +69,44 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     if !nix::unistd::geteuid().is_root() {
         bail!("the benchmark creates network namespaces: run it as root");
     }
-    let (paths, missing) = paths(arguments, shutdown)?;
-    let (rounds, effort) = if arguments.quick {
-        (1, Effort::quick())
+    let (paths, missing) = prepare_paths(arguments, shutdown)?;
+    let (rounds, settings) = if arguments.quick {
+        (1, SampleSettings::quick())
     } else {
-        (3, Effort::full())
+        (3, SampleSettings::full())
     };
-    let plan = Plan {
+    let plan = BenchPlan {
         paths,
         rounds: arguments.rounds.unwrap_or(rounds),
-        effort,
-        programs: programs(arguments.programs.as_deref())?,
+        settings,
+        bin_dir: resolve_bin_dir(arguments.programs.as_deref())?,
     };
-    let machine = Machine::of_now(shutdown)?;
+    let machine = Machine::detect(shutdown)?;
     let rounds = rounds::run(&plan, &mut Progress::visible(), shutdown)?;
     println!(
         "\n{}, {} processors, {}, {}, getvpn {}\n",
-        machine.processor, machine.processors, machine.kernel, machine.iperf3, machine.commit
+        machine.cpu_model, machine.cpu_count, machine.kernel, machine.iperf3, machine.commit
     );
-    print!("{}", table::table(&rounds, &missing));
+    print!("{}", table::render(&rounds, &missing));
     if let Some(directory) = &arguments.output {
         let report = report::report(&machine, &plan.paths, &rounds, &missing);
         let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         write(directory, "latest.json", &format!("{json}\n"))?;
-        write(directory, "throughput.svg", &plot::svg(&machine, &rounds))?;
+        write(
+            directory,
+            "throughput.svg",
+            &plot::render_svg(&machine, &rounds),
+        )?;
     }
     Ok(missing.is_empty() && rounds.all.iter().all(|round| round.failure.is_none()))
 }
 
 /// The data paths to measure, each with its installation if any, and the VPNs that could not be
 /// installed.
-type Paths = (Vec<(DataPath, Option<Installed>)>, Vec<Missing>);
+type PreparedPaths = (Vec<(DataPath, Option<InstalledVpn>)>, Vec<SkippedPath>);
 
-fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
+fn prepare_paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<PreparedPaths> {
     let mut paths = vec![(DataPath::Veth, None), (DataPath::Getvpn, None)];
     if !arguments.quick || arguments.rounds.is_some_and(|rounds| rounds > 1) {
         paths.push((DataPath::GetvpnRaw, None));
@@ -111,17 +115,17 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
         paths.push((DataPath::GetvpnTwoQueues, None));
     }
     let mut missing = Vec::new();
-    let peers = Peer::value_variants().iter().copied();
-    for peer in peers.filter(|peer| arguments.peers || arguments.chosen.contains(peer)) {
-        let path = DataPath::Peer(peer);
-        let installed = peer.install(shutdown);
-        ensure!(!shutdown.requested(), "interrupted");
+    let peers = ThirdPartyVpn::value_variants().iter().copied();
+    for vpn in peers.filter(|vpn| arguments.peers || arguments.chosen.contains(vpn)) {
+        let path = DataPath::ThirdParty(vpn);
+        let installed = vpn.install(shutdown);
+        ensure!(!shutdown.is_requested(), "interrupted");
         match installed {
             Ok(installed) => paths.push((path, Some(installed))),
             Err(error) => {
-                let why = format!("{error:#}");
-                eprintln!("bench: failed to install {path}: {why}");
-                missing.push(Missing { path, why });
+                let reason = format!("{error:#}");
+                eprintln!("bench: failed to install {path}: {reason}");
+                missing.push(SkippedPath { path, reason });
             }
         }
     }
@@ -129,8 +133,8 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
 }
 
 /// Returns the directory of the getvpn binaries, after checking that they exist.
-fn programs(chosen: Option<&Path>) -> Result<PathBuf> {
-    let directory = program::directory(chosen)?;
+fn resolve_bin_dir(chosen: Option<&Path>) -> Result<PathBuf> {
+    let directory = program::bin_dir(chosen)?;
     for program in ["keyserver", "gm-sidecar"] {
         let file = directory.join(program);
         ensure!(

@@ -6,26 +6,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 use testbed::{preflight, user_namespace};
 
 /// The demo's traffic rate in packets per second.
-const RATE: u32 = 5_000;
+const PACKET_RATE: u32 = 5_000;
 /// The traffic rate used with small socket buffers, which would overflow at the full rate when the
 /// machine is briefly busy.
-const REDUCED_RATE: u32 = 500;
+const REDUCED_PACKET_RATE: u32 = 500;
 /// The socket buffer size, in bytes, required for [`PACKET_RATE`].
-const BUFFER: u64 = 4 << 20;
+const MIN_SOCKET_BUFFER_SIZE: u64 = 4 << 20;
 /// The number of rekeys performed while traffic is flowing.
-const REKEYS: u32 = 3;
+const REKEY_COUNT: u32 = 3;
 /// The timeout for one step of the demo.
-const LIMIT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     let file = match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
-        [] => example("quickstart.yaml"),
+        [] => example_path("quickstart.yaml"),
         [flag, file] if flag == "--file" => PathBuf::from(file),
         _ => {
             eprintln!("usage: getvpn-demo [--file FILE]");
@@ -57,81 +57,84 @@ async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
 
 /// Returns the traffic rate in packets per second. In a user namespace, `net.core.rmem_max` limits
 /// the size of socket buffers.
-fn rate(limit: Option<u64>) -> u32 {
-    if user_namespace::is_entered() && limit.is_none_or(|limit| limit < BUFFER) {
-        REDUCED_RATE
+fn packet_rate(rmem_max: Option<u64>) -> u32 {
+    if user_namespace::is_entered()
+        && rmem_max.is_none_or(|rmem_max| rmem_max < MIN_SOCKET_BUFFER_SIZE)
+    {
+        REDUCED_PACKET_RATE
     } else {
-        RATE
+        PACKET_RATE
     }
 }
 
 fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
-    let limit = std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default();
-    let rate = rate(limit.trim().parse().ok());
-    let go_on = || -> Result<()> {
-        ensure!(!shutdown.requested(), "interrupted");
+    let rmem_max = std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default();
+    let rate = packet_rate(rmem_max.trim().parse().ok());
+    let check_interrupted = || -> Result<()> {
+        ensure!(!shutdown.is_requested(), "interrupted");
         Ok(())
     };
     let mut progress = Progress::visible();
-    let mut rig = Rig::up_with(file, "demo", None, &mut progress)?;
-    go_on()?;
+    let mut rig = Rig::up_with_progress(file, "demo", None, &mut progress)?;
+    check_interrupted()?;
     let members = rig.members();
     let [first, second, ..] = members.as_slice() else {
         bail!("the demo needs two members")
     };
     let (first, second) = (first.name.clone(), second.name.clone());
-    let watch = rig.watch()?;
+    let watch = rig.start_audit()?;
 
     progress.begin("ping every pair");
-    let (answered, pairs) = rig.ping_all()?;
-    progress.done(&format!("{answered} of {pairs}"));
-    go_on()?;
+    let (replies, pairs) = rig.ping_all()?;
+    progress.done(&format!("{replies} of {pairs}"));
+    check_interrupted()?;
 
     let registrations = rig.registrations()?;
 
-    progress.begin(&format!("{REKEYS} rekeys under {rate} packets/s"));
-    let traffic = rig.traffic(&first, &second, rate)?;
-    for _ in 0..REKEYS {
+    progress.begin(&format!("{REKEY_COUNT} rekeys under {rate} packets/s"));
+    let traffic = rig.start_traffic(&first, &second, rate)?;
+    for _ in 0..REKEY_COUNT {
         rig.rekey_and_wait(&RekeyRequest::default())?;
-        go_on()?;
+        check_interrupted()?;
     }
     let rekeys = traffic.stop()?;
     progress.done("");
 
     progress.begin("kill the primary under traffic");
     let (primary, _) = rig.primary()?;
-    let traffic = rig.traffic(&second, &first, rate)?;
-    Rig::wait_for("traffic", LIMIT, || {
+    let traffic = rig.start_traffic(&second, &first, rate)?;
+    Rig::wait_for("traffic", STEP_TIMEOUT, || {
         Ok((traffic.received() > u64::from(rate)).then_some(()))
     })?;
     let killed = Instant::now();
     rig.kill(&primary)?;
-    let (successor, _) = Rig::wait_for("another primary", LIMIT, || rig.primary().map(Some))?;
+    let (successor, _) =
+        Rig::wait_for("another primary", STEP_TIMEOUT, || rig.primary().map(Some))?;
     let takeover = killed.elapsed();
-    go_on()?;
+    check_interrupted()?;
     rig.rekey_and_wait(&RekeyRequest::default())
         .context("the new primary failed to rekey")?;
-    go_on()?;
+    check_interrupted()?;
     rig.heal(&primary)?;
     let loss = traffic.stop()?;
     progress.done(&format!("{primary} killed, {successor} took over"));
     let seconds = takeover.as_secs_f64();
-    let rekeyed = format!("{REKEYS} times to a new key");
+    let rekeyed = format!("{REKEY_COUNT} times to a new key");
     let taken_over =
         format!("{successor} took over after {seconds:.1} s and rekeyed; {primary} is back");
 
-    let again = rig.registrations()? - registrations;
+    let reregistrations = rig.registrations()? - registrations;
     let audit = watch.finish()?;
     println!(
         "\n{:<22}{:>10}{:>8}{:>14}  note",
         "step", "sent", "lost", "longest gap"
     );
-    for (what, report, note) in [
+    for (step, report, note) in [
         ("rekey under traffic", rekeys, rekeyed),
         ("loss of the primary", loss, taken_over),
     ] {
-        let (sent, lost, gap) = (report.sent, report.lost(), report.longest_gap.as_millis());
-        println!("{what:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
+        let (sent, lost, gap) = (report.sent, report.lost(), report.max_gap.as_millis());
+        println!("{step:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
     }
     println!(
         "\nwire: {} packets of ESP, {} unencrypted packets of protected flows, {} IVs used twice, {} not captured",
@@ -140,11 +143,14 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         audit.iv_reused,
         audit.capture_dropped
     );
-    println!("members that had to register again: {again}");
-    println!("pings answered: {answered} of {pairs}");
+    println!("members that had to register again: {reregistrations}");
+    println!("pings answered: {replies} of {pairs}");
     progress.begin("lab down");
     drop(rig);
     progress.done("");
     println!("total: {:.0} s", progress.elapsed().as_secs_f64());
-    Ok(rekeys.lost() + loss.lost() == 0 && audit.is_clean() && answered == pairs && again == 0)
+    Ok(rekeys.lost() + loss.lost() == 0
+        && audit.is_clean()
+        && replies == pairs
+        && reregistrations == 0)
 }

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use e2e::load::credentials::{self, Method};
-use e2e::load::registrations::Foreign;
-use e2e::load::servers::Terms;
+use e2e::load::credentials::{self, MemberAuthMethod};
+use e2e::load::registrations::ExternalServers;
+use e2e::load::servers::GroupOptions;
 use e2e::load::{feed, growth, registrations, rekey};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
@@ -41,9 +41,9 @@ enum Command {
     )]
     Registrations {
         #[command(flatten)]
-        load: Load,
+        load: LoadArguments,
         #[command(flatten)]
-        foreign: ForeignArguments,
+        foreign: ExternalServerArguments,
     },
     /// Register simulated members, then rekey the group
     #[command(
@@ -51,7 +51,7 @@ enum Command {
     )]
     Rekey {
         #[command(flatten)]
-        load: Load,
+        load: LoadArguments,
         /// Number of consecutive rekeys
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
         rekeys: u32,
@@ -69,7 +69,7 @@ enum Command {
     /// Requires root
     Growth {
         #[command(flatten)]
-        programs: Programs,
+        programs: BinDirArguments,
         /// Measure scaling with GroupMembers and pods on the running cluster instead. Run
         /// `cargo xtask cluster install` first
         #[arg(long)]
@@ -80,18 +80,18 @@ enum Command {
     #[command(
         after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
     )]
-    Feed(feed::Plan),
+    Feed(feed::FeedPlan),
 }
 
 #[derive(Args)]
-struct Programs {
+struct BinDirArguments {
     /// Directory containing the `keyserver` binary; defaults to the directory of this binary
     #[arg(long, env = "GETVPN_BIN_DIR")]
     programs: Option<PathBuf>,
 }
 
 #[derive(Args)]
-struct Load {
+struct LoadArguments {
     /// Number of simulated members
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     members: u32,
@@ -99,8 +99,8 @@ struct Load {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     start: u8,
     /// Authentication method of the members
-    #[arg(long, value_enum, default_value_t = Method::PreSharedKey)]
-    authentication: Method,
+    #[arg(long, value_enum, default_value_t = MemberAuthMethod::PreSharedKey)]
+    authentication: MemberAuthMethod,
     /// Key exchange that members offer
     #[arg(long, value_enum, default_value_t = KeyExchange::Hybrid)]
     key_exchange: KeyExchange,
@@ -111,14 +111,14 @@ struct Load {
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     limit: u64,
     #[command(flatten)]
-    programs: Programs,
+    programs: BinDirArguments,
     /// Wait for the IKE SAs to close, then report memory usage
     #[arg(long)]
     idle: bool,
 }
 
 #[derive(Args)]
-struct ForeignArguments {
+struct ExternalServerArguments {
     /// Address of an already running key server to use; may be repeated
     #[arg(long = "key-server", requires = "pre_shared_keys")]
     key_servers: Vec<SocketAddr>,
@@ -142,13 +142,13 @@ enum KeyExchange {
     X25519,
 }
 
-impl Programs {
+impl BinDirArguments {
     fn directory(&self) -> Result<PathBuf> {
-        program::directory(self.programs.as_deref())
+        program::bin_dir(self.programs.as_deref())
     }
 }
 
-impl Load {
+impl LoadArguments {
     fn plan(&self) -> Result<registrations::Plan> {
         Ok(registrations::Plan {
             members: usize::try_from(self.members)?,
@@ -158,34 +158,34 @@ impl Load {
                 KeyExchange::Hybrid => KeyExchangeChoice::X25519MlKem768,
                 KeyExchange::X25519 => KeyExchangeChoice::X25519,
             },
-            parallel: usize::try_from(self.parallel)?,
-            limit: Duration::from_secs(self.limit),
-            programs: self.programs.directory()?,
-            idle: self.idle,
+            concurrency: usize::try_from(self.parallel)?,
+            timeout: Duration::from_secs(self.limit),
+            bin_dir: self.programs.directory()?,
+            measure_idle: self.idle,
         })
     }
 }
 
-impl ForeignArguments {
+impl ExternalServerArguments {
     /// Returns the external key servers given on the command line, if any.
-    fn key_servers(&self, members: usize) -> Result<Option<Foreign>> {
+    fn key_servers(&self, members: usize) -> Result<Option<ExternalServers>> {
         let Some(path) = &self.pre_shared_keys else {
             return Ok(None);
         };
-        let known = keyserver::config::pre_shared_keys(path)?;
+        let entries = keyserver::config::pre_shared_keys(path)?;
         let mut keys = Vec::with_capacity(members);
         for index in 0..members {
             let name = credentials::member_name(index);
-            let own = known.iter().find(|entry| entry.identity.value == name);
-            let own =
-                own.with_context(|| format!("{}: no pre-shared key for {name}", path.display()))?;
-            keys.push(own.key.to_vec());
+            let psk = entries.iter().find(|entry| entry.identity.value == name);
+            let psk =
+                psk.with_context(|| format!("{}: no pre-shared key for {name}", path.display()))?;
+            keys.push(psk.key.to_vec());
         }
-        Ok(Some(Foreign {
+        Ok(Some(ExternalServers {
             addresses: self.key_servers.clone(),
             group_id: self.group,
-            credentials: credentials::shared(&keys),
-            ids: self.process_ids.clone(),
+            credentials: credentials::from_pre_shared_keys(&keys),
+            pids: self.process_ids.clone(),
         }))
     }
 }
@@ -193,11 +193,11 @@ impl ForeignArguments {
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    program::exit_code(interruptible(&arguments.command).await)
+    program::exit_code(run_until_interrupted(&arguments.command).await)
 }
 
 /// Runs `command` and cancels it on a signal, so that the key servers are also stopped then.
-async fn interruptible(command: &Command) -> Result<bool> {
+async fn run_until_interrupted(command: &Command) -> Result<bool> {
     let (_trigger, mut shutdown) = Shutdown::on_signals()?;
     tokio::select! {
         () = shutdown.wait() => bail!("interrupted"),
@@ -215,28 +215,31 @@ async fn run(command: &Command) -> Result<bool> {
             Ok(true)
         }
         Command::Growth { programs, cluster } => {
-            let show = |line: &str| println!("{line}");
+            let print_line = |line: &str| println!("{line}");
             if *cluster {
-                tokio::task::spawn_blocking(move || growth::operator::run(show)).await??;
+                tokio::task::spawn_blocking(move || growth::operator::run(print_line)).await??;
             } else {
-                growth::run(&programs.directory()?, show).await?;
+                growth::run(&programs.directory()?, print_line).await?;
             }
             Ok(true)
         }
-        Command::Registrations { load, foreign } => {
+        Command::Registrations {
+            load,
+            foreign: external,
+        } => {
             let plan = load.plan()?;
-            let report = match foreign.key_servers(plan.members)? {
-                Some(foreign) => {
+            let report = match external.key_servers(plan.members)? {
+                Some(external) => {
                     ensure!(
-                        plan.authentication == Method::PreSharedKey,
+                        plan.authentication == MemberAuthMethod::PreSharedKey,
                         "--key-server requires pre-shared key authentication"
                     );
-                    registrations::run_at(&plan, foreign).await?
+                    registrations::run_against_external(&plan, external).await?
                 }
                 None => registrations::run(&plan).await?,
             };
             print!("{report}");
-            Ok(report.is_clean())
+            Ok(report.is_success())
         }
         Command::Rekey {
             load,
@@ -245,23 +248,23 @@ async fn run(command: &Command) -> Result<bool> {
             batch_size,
             acknowledgement_timeout,
         } => {
-            let mut terms = Terms::default();
-            terms.batch_size = batch_size.unwrap_or(terms.batch_size);
+            let mut settings = GroupOptions::default();
+            settings.batch_size = batch_size.unwrap_or(settings.batch_size);
             if let Some(milliseconds) = acknowledgement_timeout {
-                terms.acknowledgement_timeout = Duration::from_millis(*milliseconds);
+                settings.acknowledgement_timeout = Duration::from_millis(*milliseconds);
             }
             let plan = rekey::Plan {
                 registrations: load.plan()?,
-                terms,
+                settings,
                 rekeys: usize::try_from(*rekeys)?,
-                every: Duration::from_millis(*every),
+                interval: Duration::from_millis(*every),
             };
-            let report = rekey::run(&plan, |number, told| {
-                println!("rekey {:<4}          {told}", number + 1);
+            let report = rekey::run(&plan, |number, result| {
+                println!("rekey {:<4}          {result}", number + 1);
             })
             .await?;
             print!("{}", report.registrations);
-            Ok(report.is_clean())
+            Ok(report.is_success())
         }
     }
 }

@@ -17,12 +17,12 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<bool> {
-    let cluster = Cluster::running()?;
-    let plugin = e2e::program::directory(None)?.join("kubectl-getvpn");
+    let cluster = Cluster::connect()?;
+    let plugin = e2e::program::bin_dir(None)?.join("kubectl-getvpn");
     let report = Quickstart::prepare(&cluster, SHOP)?.protect(&plugin, &mut Progress::visible())?;
     println!("\npackets between its pods   encrypted   unencrypted");
-    for (when, seen) in [("before", &report.before), ("after", &report.after)] {
-        println!("{when:<24} {:>11} {:>13}", seen.esp, seen.clear);
+    for (phase, counts) in [("before", &report.before), ("after", &report.after)] {
+        println!("{phase:<24} {:>11} {:>13}", counts.esp, counts.plaintext);
     }
     for example in &report.after.examples {
         println!("unencrypted: {example}");
@@ -30,5 +30,5 @@ fn run() -> Result<bool> {
     println!(
         "\nThe application is still running. To explore it:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl getvpn status -n shop\n  kubectl getvpn connectivity-test -n shop\n  kubectl -n front logs deployment/web -f\n\n`cargo xtask cluster down` removes the cluster."
     );
-    Ok(report.after.clear == 0)
+    Ok(report.after.plaintext == 0)
 }

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use e2e::sim::{Plant, Seen, run, run_told};
+use e2e::sim::{Coverage, InjectedBug, run, run_traced};
 
 /// Runs a deterministic simulation of key servers and members for each seed.
 #[derive(Parser)]
@@ -26,10 +26,10 @@ struct Arguments {
     tell: bool,
     /// Inject this bug into every simulation
     #[arg(long, value_enum)]
-    plant: Option<Plant>,
+    plant: Option<InjectedBug>,
 }
 
-fn range(text: &str) -> Option<std::ops::Range<u64>> {
+fn parse_seed_range(text: &str) -> Option<std::ops::Range<u64>> {
     match text.split_once("..") {
         Some((from, to)) => Some(from.parse().ok()?..to.parse().ok()?),
         None => {
@@ -41,36 +41,37 @@ fn range(text: &str) -> Option<std::ops::Range<u64>> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let Some(seeds) = range(&arguments.seeds) else {
+    let Some(seeds) = parse_seed_range(&arguments.seeds) else {
         eprintln!("`{}` is neither a number nor FROM..TO", arguments.seeds);
         return ExitCode::from(2);
     };
-    let (mut seen, mut simulated, mut broken) = (Seen::default(), Duration::ZERO, 0_u64);
+    let (mut coverage, mut simulated, mut violations) =
+        (Coverage::default(), Duration::ZERO, 0_u64);
     for seed in seeds {
         let outcome = if arguments.tell {
-            run_told(seed, arguments.plant, |at, what| {
-                println!("{:>9.3}  {what}", at.as_secs_f64());
+            run_traced(seed, arguments.plant, |at, description| {
+                println!("{:>9.3}  {description}", at.as_secs_f64());
             })
         } else {
             run(seed, arguments.plant)
         };
         match outcome {
             Ok(report) => {
-                seen.add(&report.seen);
+                coverage.merge(&report.coverage);
                 simulated += report.simulated;
             }
             Err(violation) => {
                 println!("{violation}");
-                broken += 1;
+                violations += 1;
             }
         }
     }
     println!(
-        "{:.2} hours simulated, {broken} broken",
+        "{:.2} hours simulated, {violations} broken",
         simulated.as_secs_f64() / 3600.0
     );
-    for (what, count) in seen.counts() {
-        println!("{count:>10}  {what}");
+    for (description, count) in coverage.counts() {
+        println!("{count:>10}  {description}");
     }
-    ExitCode::from(u8::from(broken > 0))
+    ExitCode::from(u8::from(violations > 0))
 }

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::runtime::Runtime;
 
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
-const TIMEOUT: Duration = Duration::from_secs(300);
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// API group, version and name of the kinds that tests read.
 const KINDS: [(&str, &str, &str); 20] = [
@@ -49,17 +49,17 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    pub(super) fn new(place: &Place) -> Result<Self> {
+    pub(super) fn new(paths: &ClusterPaths) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()?;
-        let kubeconfig = Kubeconfig::read_from(place.kubeconfig())?;
+        let kubeconfig = Kubeconfig::read_from(paths.kubeconfig())?;
         let client = runtime.block_on(async {
             let options = KubeConfigOptions::default();
             let mut config = Config::from_custom_kubeconfig(kubeconfig, &options).await?;
             config.proxy_url = None;
-            config.read_timeout = Some(TIMEOUT);
+            config.read_timeout = Some(READ_TIMEOUT);
             anyhow::Ok(Client::try_from(config)?)
         })?;
         Ok(Self { client, runtime })
@@ -116,12 +116,12 @@ impl ApiClient {
         namespace: &str,
         pod: &str,
         container: &str,
-        program: &[&str],
+        command: &[&str],
     ) -> Result<String> {
         let pods = Api::<Pod>::namespaced(self.client.clone(), namespace);
         let params = AttachParams::default().container(container);
         self.runtime.block_on(async {
-            let mut process = pods.exec(pod, program.iter().copied(), &params).await?;
+            let mut process = pods.exec(pod, command.iter().copied(), &params).await?;
             let status = process
                 .take_status()
                 .context("exec session has no status channel")?;
@@ -131,7 +131,7 @@ impl ApiClient {
             ensure!(
                 status.status.as_deref() == Some("Success"),
                 "{} in {pod}: {}: {}",
-                program.join(" "),
+                command.join(" "),
                 status.message.unwrap_or_default(),
                 errors?.trim()
             );

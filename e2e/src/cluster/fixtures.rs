@@ -6,24 +6,24 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use e2e_cluster::flavor::Like;
+use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::network::Node;
-use e2e_cluster::paths::Place;
-use e2e_cluster::topology::Shape;
+use e2e_cluster::paths::ClusterPaths;
+use e2e_cluster::topology::ClusterTopology;
 use processes::tail;
 use serde_json::{Value, json};
 
-use super::{Cluster, TOOLS, ip};
+use super::{Cluster, TOOLS_IMAGE, parse_pod_ip};
 
 /// The value of the `app.kubernetes.io/managed-by` label on test namespaces.
-const TESTS: &str = "getvpn-tests";
+const MANAGED_BY: &str = "getvpn-tests";
 
 /// The number of trailing lines printed from each diagnostic command when a test fails.
-const LINES: usize = 25;
+const DIAGNOSTIC_LINES: usize = 25;
 
 /// A typical enterprise ResourceQuota, with a LimitRange that provides defaults for pods that
 /// specify no resources.
-const QUOTA: &str = "apiVersion: v1
+const QUOTA_YAML: &str = "apiVersion: v1
 kind: ResourceQuota
 metadata: { name: quota }
 spec: { hard: { requests.cpu: 20, requests.memory: 40Gi, limits.cpu: 200, limits.memory: 80Gi, pods: 100 } }
@@ -51,13 +51,13 @@ impl<'a> Namespace<'a> {
         let labels = json!({
             "getvpn.dev/injection": "enabled",
             "pod-security.kubernetes.io/enforce": "privileged",
-            "app.kubernetes.io/managed-by": TESTS,
+            "app.kubernetes.io/managed-by": MANAGED_BY,
         });
         let metadata = json!({ "name": name, "labels": labels });
         cluster
             .create(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }))?;
-        if SHAPE.like == Like::Hardened {
-            cluster.apply(name, QUOTA)?;
+        if CLUSTER_CONFIG.like == ClusterFlavor::Hardened {
+            cluster.apply(name, QUOTA_YAML)?;
         }
         Ok(Self {
             cluster,
@@ -85,14 +85,14 @@ impl<'a> Namespace<'a> {
 
     /// Waits until the group is `Ready` and returns its status. On timeout, the error includes the
     /// condition's reason and message.
-    pub fn group_ready(&self, group: &str, limit: Duration) -> Result<Value> {
-        Cluster::wait_for(&format!("group {group} to be Ready"), limit, || {
+    pub fn wait_for_group_ready(&self, group: &str, timeout: Duration) -> Result<Value> {
+        Cluster::wait_for(&format!("group {group} to be Ready"), timeout, || {
             let object = self.json(&["getvpngroup", group])?;
             let conditions = object["status"]["conditions"].as_array();
             let ready = conditions
                 .into_iter()
                 .flatten()
-                .find(|one| one["type"] == "Ready");
+                .find(|condition| condition["type"] == "Ready");
             match ready {
                 Some(ready) if ready["status"] == "True" => Ok(Some(object["status"].clone())),
                 Some(ready) => anyhow::bail!("{}: {}", ready["reason"], ready["message"]),
@@ -102,12 +102,12 @@ impl<'a> Namespace<'a> {
     }
 
     /// Waits until a pod is ready and returns its IP address.
-    pub fn pod_ready(&self, pod: &str, limit: Duration) -> Result<IpAddr> {
-        Cluster::wait_for(&format!("pod {pod} to be Ready"), limit, || {
+    pub fn wait_for_pod_ready(&self, pod: &str, timeout: Duration) -> Result<IpAddr> {
+        Cluster::wait_for(&format!("pod {pod} to be Ready"), timeout, || {
             let pod = self.json(&["pod", pod])?;
             let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
             let ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
-            ready.then(|| ip(&pod)).transpose()
+            ready.then(|| parse_pod_ip(&pod)).transpose()
         })
     }
 
@@ -139,22 +139,31 @@ impl<'a> Namespace<'a> {
     }
 
     /// Prints resources, events and logs to help debug a failed test.
-    fn explain(&self) {
-        self.show(&["get", "pods,getvpngroups,groupmembers", "-o", "wide"]);
-        self.show(&["get", "events", "--sort-by=.lastTimestamp"]);
+    fn print_diagnostics(&self) {
+        self.print_kubectl_output(&["get", "pods,getvpngroups,groupmembers", "-o", "wide"]);
+        self.print_kubectl_output(&["get", "events", "--sort-by=.lastTimestamp"]);
         let pods = self.kubectl(&["get", "pods", "-o", "name"]);
         for pod in pods.iter().flat_map(|text| text.lines()) {
-            self.show(&["logs", "--all-containers", "--prefix", "--tail=15", pod]);
+            self.print_kubectl_output(&["logs", "--all-containers", "--prefix", "--tail=15", pod]);
         }
-        let logs = ["-n", super::SYSTEM, "logs", "deploy/getvpn-operator"];
+        let logs = [
+            "-n",
+            super::OPERATOR_NAMESPACE,
+            "logs",
+            "deploy/getvpn-operator",
+        ];
         if let Ok(text) = self.cluster.kubectl(&logs) {
-            eprintln!("--- the operator\n{}", tail(&text, LINES));
+            eprintln!("--- the operator\n{}", tail(&text, DIAGNOSTIC_LINES));
         }
     }
 
-    fn show(&self, arguments: &[&str]) {
+    fn print_kubectl_output(&self, arguments: &[&str]) {
         if let Ok(text) = self.kubectl(arguments) {
-            eprintln!("--- {}\n{}", arguments.join(" "), tail(&text, LINES));
+            eprintln!(
+                "--- {}\n{}",
+                arguments.join(" "),
+                tail(&text, DIAGNOSTIC_LINES)
+            );
         }
     }
 }
@@ -164,7 +173,7 @@ impl Drop for Namespace<'_> {
     /// namespace with pods.
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.explain();
+            self.print_diagnostics();
         }
         let _ = self
             .cluster
@@ -174,9 +183,15 @@ impl Drop for Namespace<'_> {
 
 /// Deletes the namespaces of earlier tests and waits until they are gone. Needed by tests that stop
 /// the components that perform this cleanup.
-pub fn earlier_tests_are_gone(cluster: &Cluster) -> Result<()> {
-    let ours = format!("app.kubernetes.io/managed-by={TESTS}");
-    let delete = ["delete", "namespace", "--selector", &ours, "--timeout=300s"];
+pub fn delete_test_namespaces(cluster: &Cluster) -> Result<()> {
+    let selector = format!("app.kubernetes.io/managed-by={MANAGED_BY}");
+    let delete = [
+        "delete",
+        "namespace",
+        "--selector",
+        &selector,
+        "--timeout=300s",
+    ];
     cluster.kubectl(&delete).map(drop)
 }
 
@@ -191,7 +206,7 @@ pub fn delete_default_group(cluster: &Cluster) -> Result<()> {
     ] {
         let delete = [
             "-n",
-            super::SYSTEM,
+            super::OPERATOR_NAMESPACE,
             "delete",
             "--ignore-not-found",
             "--timeout=300s",
@@ -203,7 +218,7 @@ pub fn delete_default_group(cluster: &Cluster) -> Result<()> {
 
 /// Returns the YAML for a group with `replicas` key servers, a SecurityAssociation covering the pod
 /// network, and a GroupMember that selects pods labelled `app.kubernetes.io/part-of: NAME`.
-pub fn group(name: &str, replicas: u8) -> String {
+pub fn group_manifest(name: &str, replicas: u8) -> String {
     let pods = pod_network();
     format!(
         "apiVersion: getvpn.dev/v1alpha1
@@ -235,24 +250,34 @@ spec:
 }
 
 /// The configuration of the running cluster, or the default if it cannot be read.
-static SHAPE: LazyLock<Shape> = LazyLock::new(|| {
-    let paths = Place::from_environment().ok();
-    let topology = paths.and_then(|paths| Shape::read(&paths).ok().flatten());
+static CLUSTER_CONFIG: LazyLock<ClusterTopology> = LazyLock::new(|| {
+    let paths = ClusterPaths::from_environment().ok();
+    let topology = paths.and_then(|paths| ClusterTopology::read(&paths).ok().flatten());
     topology.unwrap_or_default()
 });
 
 /// Names of the first two nodes.
 pub static NODES: LazyLock<[&str; 2]> = LazyLock::new(|| {
-    [1, 2].map(|number| &*Node::number(number, SHAPE.pods, SHAPE.like).name.leak())
+    [1, 2].map(|from_number| {
+        &*Node::from_number(from_number, CLUSTER_CONFIG.pods, CLUSTER_CONFIG.like)
+            .name
+            .leak()
+    })
 });
 
 pub fn pod_network() -> String {
-    SHAPE.pods.to_string()
+    CLUSTER_CONFIG.pods.to_string()
 }
 
 /// Returns the YAML for a member pod on `node` with one container that runs `command`. `extra_yaml`
 /// is appended to the container spec.
-pub fn member_pod(name: &str, group: &str, node: &str, command: &[&str], more: &str) -> String {
+pub fn member_pod(
+    name: &str,
+    group: &str,
+    node: &str,
+    command: &[&str],
+    extra_yaml: &str,
+) -> String {
     let mut text = format!(
         "apiVersion: v1
 kind: Pod
@@ -265,7 +290,7 @@ spec:
   automountServiceAccountToken: false
   containers:
   - name: main
-    image: {TOOLS}
+    image: {TOOLS_IMAGE}
     command: {command:?}
     securityContext:
       allowPrivilegeEscalation: false
@@ -274,7 +299,7 @@ spec:
       runAsUser: 65532
 "
     );
-    for line in more.lines() {
+    for line in extra_yaml.lines() {
         let _ = writeln!(text, "    {line}");
     }
     text

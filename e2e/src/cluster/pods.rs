@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Cluster;
 
 /// Returns a pod's IP address.
-pub fn ip(pod: &Value) -> Result<IpAddr> {
+pub fn parse_pod_ip(pod: &Value) -> Result<IpAddr> {
     let text = pod["status"]["podIP"]
         .as_str()
         .with_context(|| format!("{} has no pod IP", pod["metadata"]["name"]))?;
@@ -23,23 +23,23 @@ pub fn ip(pod: &Value) -> Result<IpAddr> {
 ///
 /// Processes are found by the pod UID in their cgroup path. Newer processes may be exec probes,
 /// which can exit at any time.
-pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
+pub fn find_pod_pid(pod: &Value, program: Option<&str>) -> Result<i32> {
     let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
-    let mark = format!("pod{uid}");
+    let cgroup_marker = format!("pod{uid}");
     let mut found: Vec<ProcessRecord> = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        let Ok(id) = entry.file_name().to_string_lossy().parse() else {
+        let Ok(pid) = entry.file_name().to_string_lossy().parse() else {
             continue;
         };
-        let belongs = fs::read_to_string(entry.path().join("cgroup"))
-            .is_ok_and(|groups| groups.contains(&mark));
-        let fits = program.is_none_or(|program| {
+        let in_pod = fs::read_to_string(entry.path().join("cgroup"))
+            .is_ok_and(|groups| groups.contains(&cgroup_marker));
+        let name_matches = program.is_none_or(|program| {
             fs::read_to_string(entry.path().join("comm")).is_ok_and(|name| name.trim() == program)
         });
-        if belongs && fits {
+        if in_pod && name_matches {
             // Skip a process that has exited in the meantime.
-            found.extend(ProcessRecord::of(id));
+            found.extend(ProcessRecord::from_pid(pid));
         }
     }
     let oldest = found.iter().min_by_key(|process| process.start_time);
@@ -52,38 +52,38 @@ pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
 
 /// A named bind mount of a pod's network namespace, which lets threads enter the namespace and
 /// keeps it alive.
-pub struct PodNetwork {
+pub struct PodNetns {
     /// The namespace name, as listed by `ip netns`.
     pub name: String,
     path: PathBuf,
 }
 
-impl PodNetwork {
+impl PodNetns {
     /// Bind-mounts a pod's network namespace under `/run/netns`.
-    pub fn of(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Self> {
+    pub fn attach(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Self> {
         let object = cluster.json(&["-n", namespace, "pod", pod])?;
-        let process = pod_process(&object, None)?;
-        let name = format!("e2e-{}-{namespace}-{pod}", cluster.place.name());
+        let pid = find_pod_pid(&object, None)?;
+        let name = format!("e2e-{}-{namespace}-{pod}", cluster.paths.name());
         let path = Path::new("/run/netns").join(&name);
         fs::create_dir_all("/run/netns")?;
         // Remove any stale mount left by a killed test.
-        forget(&path);
+        unmount_netns(&path);
         File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        let (network, nothing) = (format!("/proc/{process}/ns/net"), None::<&str>);
-        mount(Some(&*network), &path, nothing, MsFlags::MS_BIND, nothing)
+        let (netns, none) = (format!("/proc/{pid}/ns/net"), None::<&str>);
+        mount(Some(&*netns), &path, none, MsFlags::MS_BIND, none)
             .with_context(|| format!("cannot bind-mount the network namespace of {pod}"))?;
         Ok(Self { name, path })
     }
 }
 
-impl Drop for PodNetwork {
+impl Drop for PodNetns {
     fn drop(&mut self) {
-        forget(&self.path);
+        unmount_netns(&self.path);
     }
 }
 
 /// Unmounts and removes the network namespace file at `path`, if it exists.
-fn forget(path: &Path) {
+fn unmount_netns(path: &Path) {
     while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
     let _ = fs::remove_file(path);
 }

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use testbed::progress::Progress;
 
-use super::{Cluster, ClusterWatch, NODES, SYSTEM, Seen, TOOLS, ip};
+use super::{
+    Cluster, ClusterCapture, NODES, OPERATOR_NAMESPACE, PacketCounts, TOOLS_IMAGE, parse_pod_ip,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(400);
 /// The number of responses that the client must receive before a capture ends.
-const RESPONSES: usize = 5;
+const RESPONSES_PER_CAPTURE: usize = 5;
 
 /// An application in `examples/kubernetes`.
 pub struct Example {
@@ -33,7 +35,7 @@ pub const SHOP: Example = Example {
 };
 
 /// An example application whose manifests include a GetVpnGroup.
-pub const WITH_GROUP: Example = Example {
+pub const EXAMPLE_WITH_GROUP: Example = Example {
     directory: "quickstart",
     workloads: &[
         ["getvpn-quickstart", "deployment", "client"],
@@ -50,9 +52,9 @@ pub struct Quickstart<'a> {
 
 /// Counts of the packets between the application's pods before and after `protect`.
 #[derive(Debug)]
-pub struct Report {
-    pub before: Seen,
-    pub after: Seen,
+pub struct ProtectReport {
+    pub before: PacketCounts,
+    pub after: PacketCounts,
 }
 
 impl<'a> Quickstart<'a> {
@@ -77,7 +79,9 @@ impl<'a> Quickstart<'a> {
             let file = file?;
             std::fs::copy(file.path(), base.join(file.file_name()))?;
         }
-        let (image, tag) = TOOLS.split_once(':').context("the image has no tag")?;
+        let (image, tag) = TOOLS_IMAGE
+            .split_once(':')
+            .context("the image has no tag")?;
         let text = format!(
             "resources: [base]\nsortOptions: {{ order: fifo }}\nimages:\n- {{ name: busybox, newName: {image}, newTag: {tag} }}\n"
         );
@@ -90,7 +94,7 @@ impl<'a> Quickstart<'a> {
     }
 
     /// Applies the example, and encrypts its namespaces with the plugin at `plugin`.
-    pub fn protect(&self, plugin: &Path, progress: &mut Progress) -> Result<Report> {
+    pub fn protect(&self, plugin: &Path, progress: &mut Progress) -> Result<ProtectReport> {
         progress.begin("start an application in three namespaces, and capture its traffic");
         self.apply()?;
         let before = self.capture()?;
@@ -100,7 +104,7 @@ impl<'a> Quickstart<'a> {
         arguments.extend(self.workloads.iter().map(|[namespace, ..]| namespace));
         arguments.push("--hold-seconds=5");
         progress.begin(&format!("kubectl getvpn {}", arguments.join(" ")));
-        let (started, kubeconfig) = (Instant::now(), self.cluster.place.kubeconfig());
+        let (started, kubeconfig) = (Instant::now(), self.cluster.paths.kubeconfig());
         processes::run(
             Command::new(plugin)
                 .env("KUBECONFIG", kubeconfig)
@@ -111,15 +115,16 @@ impl<'a> Quickstart<'a> {
         progress.begin("capture its traffic again");
         let after = self.capture()?;
         Cluster::wait_for("the group's status", TIMEOUT, || {
-            let status = &self
-                .cluster
-                .json(&["-n", SYSTEM, "getvpngroup", "cluster"])?["status"];
+            let status =
+                &self
+                    .cluster
+                    .json(&["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"])?["status"];
             let summaries = ["keyServers", "members"].map(|it| &status[it]["summary"]);
             ensure!(summaries == ["3/3", "4/4"], "{summaries:?}");
             Ok(Some(()))
         })?;
         progress.done("");
-        Ok(Report { before, after })
+        Ok(ProtectReport { before, after })
     }
 
     /// Applies the example, and waits for its pods.
@@ -128,19 +133,19 @@ impl<'a> Quickstart<'a> {
         self.cluster.kubectl(&["apply", "-k", &overlay])?;
         for [namespace, kind, name] in self.workloads {
             self.cluster
-                .rolled_out(namespace, &format!("{kind}/{name}"), TIMEOUT)?;
+                .wait_for_rollout(namespace, &format!("{kind}/{name}"), TIMEOUT)?;
         }
         Ok(())
     }
 
     /// Counts the packets between the example's pods while its client receives some responses.
-    pub fn capture(&self) -> Result<Seen> {
+    pub fn capture(&self) -> Result<PacketCounts> {
         let cluster = self.cluster;
-        let watch = ClusterWatch::start(cluster, &*NODES)?;
+        let watch = ClusterCapture::start(cluster, &*NODES)?;
         for [namespace, _, name] in self.workloads {
             let label = format!("app.kubernetes.io/name={name}");
             for pod in cluster.items(&["-n", namespace, "pods", "-l", &label])? {
-                watch.protect([ip(&pod)?]);
+                watch.add_members([parse_pod_ip(&pod)?]);
             }
         }
         let [[namespace, kind, client], [.., server]] = self
@@ -160,7 +165,7 @@ impl<'a> Quickstart<'a> {
         };
         let before = responses()?;
         Cluster::wait_for("responses", TIMEOUT, || {
-            Ok((responses()? >= before + RESPONSES).then_some(()))
+            Ok((responses()? >= before + RESPONSES_PER_CAPTURE).then_some(()))
         })?;
         watch.finish()
     }

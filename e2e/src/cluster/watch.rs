@@ -13,16 +13,16 @@ use super::Cluster;
 use crate::traffic::CANARY;
 
 /// The NAT-T port, which carries both ESP and IKE.
-const ENCAPSULATED: u16 = 4500;
-const IKE: u16 = 848;
+const NAT_T_PORT: u16 = 4500;
+const IKE_PORT: u16 = 848;
 
 /// Counts of the packets captured between members.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct PacketCounts {
     /// The number of ESP packets between members.
     pub esp: u64,
     /// The number of packets between members that are neither ESP nor IKE.
-    pub clear: u64,
+    pub plaintext: u64,
     /// The number of packets, between any hosts, that contain the plaintext canary of
     /// [`crate::traffic`].
     pub canary: u64,
@@ -31,58 +31,61 @@ pub struct Seen {
 }
 
 #[derive(Default)]
-struct Judge {
+struct PacketClassifier {
     members: BTreeSet<IpAddr>,
     /// A destination port whose traffic must always be encrypted.
-    port: Option<u16>,
-    seen: Seen,
+    protected_port: Option<u16>,
+    counts: PacketCounts,
 }
 
 /// A running packet capture on the cluster nodes.
-pub struct ClusterWatch {
+pub struct ClusterCapture {
     captures: Vec<LiveCapture<()>>,
-    judge: Arc<Mutex<Judge>>,
+    classifier: Arc<Mutex<PacketClassifier>>,
 }
 
-impl ClusterWatch {
+impl ClusterCapture {
     /// Starts capturing on `nodes`. Member addresses can be added later.
     pub fn start(cluster: &Cluster, nodes: &[&str]) -> Result<Self> {
-        let judge = Arc::<Mutex<Judge>>::default();
+        let classifier = Arc::<Mutex<PacketClassifier>>::default();
         let mut captures = Vec::new();
         for node in nodes {
-            let judge = Arc::clone(&judge);
-            let namespace = e2e_cluster::netns::of(&cluster.place, node);
+            let classifier = Arc::clone(&classifier);
+            let namespace = e2e_cluster::netns::name_for(&cluster.paths, node);
             captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
                 // Search for the canary before taking the lock, to avoid blocking the other capture
                 // threads.
                 let canary = frame.bytes.windows(CANARY.len()).any(|part| part == CANARY);
                 let packet = Packet::parse(frame.bytes).filter(|it| it.source.is_ipv4());
-                lock(&judge).count(canary, packet);
+                lock(&classifier).count(canary, packet);
                 Ok(())
             })?);
         }
-        Ok(Self { captures, judge })
+        Ok(Self {
+            captures,
+            classifier,
+        })
     }
 
     /// Adds member addresses. From now on, all traffic between known members is expected to be
     /// encrypted.
-    pub fn protect(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        lock(&self.judge).members.extend(addresses);
+    pub fn add_members(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+        lock(&self.classifier).members.extend(addresses);
     }
 
     /// Expects all further traffic to `port` to be encrypted, including traffic from pods whose
     /// addresses are not known yet.
-    pub fn protect_port(&self, port: u16) {
-        lock(&self.judge).port = Some(port);
+    pub fn expect_encrypted_port(&self, port: u16) {
+        lock(&self.classifier).protected_port = Some(port);
     }
 
     /// Returns the packet counts so far.
-    pub fn so_far(&self) -> Seen {
-        lock(&self.judge).seen.clone()
+    pub fn counts(&self) -> PacketCounts {
+        lock(&self.classifier).counts.clone()
     }
 
     /// Stops the capture and returns the packet counts. Fails if the capture dropped packets.
-    pub fn finish(self) -> Result<Seen> {
+    pub fn finish(self) -> Result<PacketCounts> {
         for capture in self.captures {
             let ((), dropped) = capture.finish()?;
             ensure!(
@@ -90,28 +93,28 @@ impl ClusterWatch {
                 "the capture buffer overflowed and dropped {dropped} packets"
             );
         }
-        Ok(lock(&self.judge).seen.clone())
+        Ok(lock(&self.classifier).counts.clone())
     }
 }
 
-impl Judge {
+impl PacketClassifier {
     fn count(&mut self, canary: bool, packet: Option<Packet<'_>>) {
-        self.seen.canary += u64::from(canary);
+        self.counts.canary += u64::from(canary);
         let Some(packet) = packet else { return };
         let (source, destination, ports) = (packet.source, packet.destination, packet.ports());
         let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
-        let esp = packet.protocol == protocol::ESP || has_udp_port(ENCAPSULATED);
-        let among = self.members.contains(&source) && self.members.contains(&destination);
-        if !among && ports.is_none_or(|(_, to)| self.port != Some(to)) {
+        let esp = packet.protocol == protocol::ESP || has_udp_port(NAT_T_PORT);
+        let between_members = self.members.contains(&source) && self.members.contains(&destination);
+        if !between_members && ports.is_none_or(|(_, to)| self.protected_port != Some(to)) {
             return;
         }
         if esp {
-            self.seen.esp += 1;
-        } else if !has_udp_port(IKE) {
-            self.seen.clear += 1;
-            if self.seen.examples.len() < 20 {
-                self.seen.examples.insert(format!(
+            self.counts.esp += 1;
+        } else if !has_udp_port(IKE_PORT) {
+            self.counts.plaintext += 1;
+            if self.counts.examples.len() < 20 {
+                self.counts.examples.insert(format!(
                     "Packet {{ source: {source}, destination: {destination}, protocol: {}, ports: {ports:?} }}",
                     packet.protocol
                 ));

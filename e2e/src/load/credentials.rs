@@ -7,11 +7,11 @@ use gikev2::Secret;
 use gikev2::crypto::TrustAnchors;
 use gikev2::crypto::signature::PrivateKey;
 use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
-use testbed::provision::certificates::{Authority, Subject};
+use testbed::provision::certificates::{LabCa, Subject};
 
 /// The authentication method of simulated members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Method {
+pub enum MemberAuthMethod {
     /// A pre-shared key for each member
     #[value(name = "psk")]
     PreSharedKey,
@@ -33,12 +33,8 @@ pub(super) fn subject(name: &str) -> Subject {
     }
 }
 
-fn certificate(
-    authority: &Authority,
-    name: &str,
-    anchors: &Arc<TrustAnchors>,
-) -> Result<Credentials> {
-    let (certificate, key) = authority.issue_in_memory(&subject(name))?;
+fn issue_credentials(ca: &LabCa, name: &str, anchors: &Arc<TrustAnchors>) -> Result<Credentials> {
+    let (certificate, key) = ca.issue_in_memory(&subject(name))?;
     let signer = PrivateKey::from_pkcs8(key.serialized_der())?;
     Ok(Credentials::Certificate(CertificateCredentials {
         chain: vec![certificate.der().to_vec()],
@@ -55,35 +51,34 @@ pub fn pre_shared_keys(count: usize) -> Vec<Vec<u8>> {
 }
 
 /// Converts pre-shared keys to member credentials.
-pub fn shared(keys: &[Vec<u8>]) -> Vec<Credentials> {
+pub fn from_pre_shared_keys(keys: &[Vec<u8>]) -> Vec<Credentials> {
     keys.iter()
         .map(|key| Credentials::PreSharedKey(Secret::from_slice(key)))
         .collect()
 }
 
 /// Issues a certificate for each of `count` members, in parallel on all CPUs.
-pub fn certificates(authority: &Authority, count: usize) -> Result<Vec<Credentials>> {
-    let trusted =
-        runtime::pem::certificates(authority.certificate().as_bytes(), "the CA certificate")?;
+pub fn certificates(ca: &LabCa, count: usize) -> Result<Vec<Credentials>> {
+    let trusted = runtime::pem::certificates(ca.certificate().as_bytes(), "the CA certificate")?;
     let anchors = Arc::new(TrustAnchors::new(trusted.iter().map(|it| it.to_vec()))?);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let share = count.div_ceil(threads).max(1);
-    let make = |first: usize| -> Result<Vec<Credentials>> {
-        let names = (first..count.min(first + share)).map(member_name);
+    let chunk_size = count.div_ceil(threads).max(1);
+    let issue_chunk = |first: usize| -> Result<Vec<Credentials>> {
+        let names = (first..count.min(first + chunk_size)).map(member_name);
         names
-            .map(|name| certificate(authority, &name, &anchors))
+            .map(|name| issue_credentials(ca, &name, &anchors))
             .collect()
     };
     std::thread::scope(|scope| {
-        let start = |first| scope.spawn(move || make(first));
-        let running: Vec<_> = (0..count).step_by(share).map(start).collect();
-        let mut made = Vec::with_capacity(count);
+        let start = |first| scope.spawn(move || issue_chunk(first));
+        let running: Vec<_> = (0..count).step_by(chunk_size).map(start).collect();
+        let mut issued = Vec::with_capacity(count);
         for thread in running {
             let part = thread
                 .join()
                 .map_err(|_| anyhow!("a certificate generation thread panicked"))?;
-            made.extend(part?);
+            issued.extend(part?);
         }
-        Ok(made)
+        Ok(issued)
     })
 }

@@ -18,22 +18,22 @@ use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use runtime::lock;
-use testbed::namespace::inside;
+use testbed::namespace::run_in;
 
-use super::process::Usage;
-use crate::cluster::{Cluster, NODES, PodNetwork, SYSTEM, member_pod, pod_process};
-use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, Population};
+use super::process::ResourceUsage;
+use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, member_pod};
+use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, SimulatedCluster};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The time between stopping and restarting a pod, long enough that the operator does not coalesce
 /// the two changes.
-const DOWN_SECONDS: u32 = 5;
+const POD_DOWNTIME_SECONDS: u32 = 5;
 /// The namespace of the real members.
-const REAL: &str = "load-members";
+const REAL_MEMBERS_NAMESPACE: &str = "load-members";
 
 /// The scale and duration of a feed load test.
 #[derive(Clone, Copy, clap::Args)]
-pub struct Plan {
+pub struct FeedPlan {
     /// Number of namespaces, each with 50 simulated pods and 5 Services. A simulated node has 100
     /// pods
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=300))]
@@ -51,34 +51,34 @@ pub struct Plan {
 
 /// Runs the load test and returns its report. The Kubernetes objects are left in place for later
 /// runs to reuse.
-pub fn run(plan: Plan) -> Result<String> {
+pub fn run(plan: FeedPlan) -> Result<String> {
     ensure!(
-        plan.rate * DOWN_SECONDS <= plan.namespaces * PODS_PER_NAMESPACE,
+        plan.rate * POD_DOWNTIME_SECONDS <= plan.namespaces * PODS_PER_NAMESPACE,
         "there are too few pods for this rate; lower --rate or raise --namespaces"
     );
-    let cluster = Cluster::running()?;
+    let cluster = Cluster::connect()?;
     let networks = start_members(&cluster, plan.members)?;
     let members = networks
         .iter()
-        .map(member_process)
+        .map(find_member_pid)
         .collect::<Result<Vec<_>>>()?;
-    let alone = Usage::of(&members)?;
-    let population =
-        cluster.with_client(async |client| Population::create(client, plan.namespaces).await)?;
+    let baseline = ResourceUsage::from_pids(&members)?;
+    let population = cluster
+        .with_client(async |client| SimulatedCluster::create(client, plan.namespaces).await)?;
     let agents = agent::start(&cluster, &population)?;
     let rosters = networks
         .iter()
         .map(watch_roster)
         .collect::<Result<Vec<_>>>()?;
-    let process = |pod| Ok(pod_process(pod, Some("operator"))?.cast_unsigned());
-    let pods = cluster.operators()?;
+    let process = |pod| Ok(find_pod_pid(pod, Some("operator"))?.cast_unsigned());
+    let pods = cluster.operator_pods()?;
     let operators = pods.iter().map(process).collect::<Result<Vec<_>>>()?;
     let usage = || {
         let each = operators
             .chunks(1)
-            .map(Usage::of)
+            .map(ResourceUsage::from_pids)
             .collect::<Result<Vec<_>>>();
-        anyhow::Ok((Usage::of(&members)?, each?))
+        anyhow::Ok((ResourceUsage::from_pids(&members)?, each?))
     };
 
     let (reviews, before, started) = (token_reviews(&cluster)?, usage()?, Instant::now());
@@ -86,20 +86,21 @@ pub fn run(plan: Plan) -> Result<String> {
         let change = async |number: u32| {
             let due = started + Duration::from_secs(number.into()) / plan.rate;
             tokio::time::sleep_until(due.into()).await;
-            let per_phase = plan.rate * DOWN_SECONDS;
+            let per_phase = plan.rate * POD_DOWNTIME_SECONDS;
             let (phase, offset) = (number / per_phase, number % per_phase);
-            let (pod, runs) = (
+            let (pod, running) = (
                 population.pod(phase / 2 * per_phase + offset),
                 phase % 2 == 1,
             );
             let sent = Instant::now();
-            pod.set_running(client, runs).await?;
-            agents.announce(pod, runs)?;
+            pod.set_running(client, running).await?;
+            agents.announce(pod, running)?;
             anyhow::Ok((pod.address, sent))
         };
         // Limit concurrency. Otherwise a short stall opens so many connections that the API server
         // stops responding.
-        let all = stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * DOWN_SECONDS));
+        let all =
+            stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * POD_DOWNTIME_SECONDS));
         all.map(change)
             .buffer_unordered(PARALLEL_REQUESTS)
             .try_collect::<Vec<_>>()
@@ -124,11 +125,11 @@ pub fn run(plan: Plan) -> Result<String> {
     )?;
     delays.sort_unstable();
 
-    let cpu = |before: &Usage, after: &Usage| {
-        (after.processor - before.processor).as_secs_f64() / elapsed
+    let cpu = |before: &ResourceUsage, after: &ResourceUsage| {
+        (after.cpu_time - before.cpu_time).as_secs_f64() / elapsed
     };
     let (megabytes, count) = (
-        |usage: &Usage| usage.resident as f64 / 1e6,
+        |usage: &ResourceUsage| usage.rss_bytes as f64 / 1e6,
         f64::from(plan.members),
     );
     let mut report = format!(
@@ -145,37 +146,42 @@ pub fn run(plan: Plan) -> Result<String> {
             megabytes(after)
         )?;
     }
-    let growth = (megabytes(&after.0) - megabytes(&alone)) / count;
+    let growth = (megabytes(&after.0) - megabytes(&baseline)) / count;
     writeln!(
         report,
         "member: {:.1} ms/s, {growth:.1} MB more than at the start",
         cpu(&before.0, &after.0) * 1e3 / count
     )?;
-    let [median, high] = [50, 99].map(|percent| delays[delays.len() * percent / 100].as_millis());
+    let [median, p99] = [50, 99].map(|percent| delays[delays.len() * percent / 100].as_millis());
     writeln!(
         report,
-        "from the API request to the kernel: median {median} ms, 99 % within {high} ms"
+        "from the API request to the kernel: median {median} ms, 99 % within {p99} ms"
     )?;
     Ok(report)
 }
 
-fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetwork>> {
-    cluster.with_client(async |client| objects::protected_namespace(client, REAL).await)?;
+fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetns>> {
+    cluster.with_client(async |client| {
+        objects::create_protected_namespace(client, REAL_MEMBERS_NAMESPACE).await
+    })?;
     let name = |number| format!("member-{number}");
     for (number, node) in (0..count).zip(NODES.iter().cycle()) {
         let pod = member_pod(&name(number), "load", node, &["sleep", "86400"], "");
         // Use a node selector instead of `nodeName`: the scheduler waits until the node has the
         // required label, but the kubelet would not wait.
         let pod = pod.replace("nodeName:", "nodeSelector:\n    kubernetes.io/hostname:");
-        if cluster.json(&["-n", REAL, "pod", &name(number)]).is_err() {
+        if cluster
+            .json(&["-n", REAL_MEMBERS_NAMESPACE, "pod", &name(number)])
+            .is_err()
+        {
             Cluster::wait_for("a member pod", TIMEOUT, || {
-                cluster.apply(REAL, &pod).map(Some)
+                cluster.apply(REAL_MEMBERS_NAMESPACE, &pod).map(Some)
             })?;
         }
     }
     cluster.kubectl(&[
         "-n",
-        REAL,
+        REAL_MEMBERS_NAMESPACE,
         "wait",
         "--for=condition=Ready",
         "pods",
@@ -183,11 +189,11 @@ fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetwork>> {
         "--timeout=600s",
     ])?;
     (0..count)
-        .map(|number| PodNetwork::of(cluster, REAL, &name(number)))
+        .map(|number| PodNetns::attach(cluster, REAL_MEMBERS_NAMESPACE, &name(number)))
         .collect()
 }
 
-fn member_process(network: &PodNetwork) -> Result<u32> {
+fn find_member_pid(network: &PodNetns) -> Result<u32> {
     let ids =
         processes::run(std::process::Command::new("ip").args(["netns", "pids", &network.name]))?;
     let is_member = |id: &&str| {
@@ -204,9 +210,9 @@ fn member_process(network: &PodNetwork) -> Result<u32> {
 type RosterEvents = Arc<Mutex<HashMap<Ipv4Addr, Vec<Instant>>>>;
 
 /// Records nftables notifications of roster changes, on a thread that runs until the process exits.
-fn watch_roster(network: &PodNetwork) -> Result<RosterEvents> {
+fn watch_roster(network: &PodNetns) -> Result<RosterEvents> {
     const NFNLGRP_NFTABLES: u32 = 7;
-    let mut socket = inside(&network.name, || Ok(Socket::new(NETLINK_NETFILTER)))??;
+    let mut socket = run_in(&network.name, || Ok(Socket::new(NETLINK_NETFILTER)))??;
     socket.bind_auto()?;
     socket.add_membership(NFNLGRP_NFTABLES)?;
     let events = RosterEvents::default();
@@ -230,8 +236,8 @@ fn watch_roster(network: &PodNetwork) -> Result<RosterEvents> {
 
 /// Counts the operator's TokenReviews in the API server's audit logs.
 fn token_reviews(cluster: &Cluster) -> Result<usize> {
-    let (operator, mut count) = (format!("{SYSTEM}:getvpn-operator"), 0);
-    for file in std::fs::read_dir(cluster.place.machine("control").join("log"))? {
+    let (operator, mut count) = (format!("{OPERATOR_NAMESPACE}:getvpn-operator"), 0);
+    for file in std::fs::read_dir(cluster.paths.machine_dir("control").join("log"))? {
         let file = file?;
         if file.file_name().to_string_lossy().starts_with("audit") {
             let lines = BufReader::new(std::fs::File::open(file.path())?)

@@ -14,15 +14,15 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::credentials::member_name;
-use super::member::{Counters, Member, Plan, Report, Shared};
-use super::stats::{Failures, Times};
+use super::member::{Counters, FleetContext, Member, MemberConfig, MemberEvent};
+use super::stats::{Failures, Latencies};
 
 /// The maximum number of simulated members. Each needs its own loopback address in 127.16.0.0/12.
-pub const MOST_MEMBERS: usize = 1 << 20;
+pub const MAX_MEMBERS: usize = 1 << 20;
 /// The number of file descriptors reserved in addition to the members' sockets.
-const OTHER_FILES: u64 = 256;
+const RESERVED_FDS: u64 = 256;
 
-pub struct Orders {
+pub struct FleetConfig {
     /// The key server addresses. Members are distributed evenly across them.
     pub servers: Vec<SocketAddr>,
     /// The credentials of each member.
@@ -31,22 +31,22 @@ pub struct Orders {
     /// The ID of the group that the members join.
     pub group_id: u32,
     /// The maximum number of concurrent registrations.
-    pub parallel: usize,
+    pub concurrency: usize,
 }
 
 /// Registration statistics for all members.
 #[derive(Debug, Clone, Default)]
-pub struct Registrations {
+pub struct RegistrationStats {
     /// The time from the first member's first datagram until the last member received its keys.
     pub elapsed: Duration,
     /// The latency of each successful registration, from the first datagram until the keys arrived.
-    pub times: Times,
+    pub latencies: Latencies,
     /// Failed registrations, by reason.
     pub failures: Failures,
     /// The number of retransmitted request datagrams.
-    pub repeated: u64,
+    pub retransmissions: u64,
     /// The number of duplicate Sender-ID assignments. Any value other than 0 indicates a bug.
-    pub shared_sender_ids: usize,
+    pub duplicate_sender_ids: usize,
     /// The number of distinct traffic key sets among the members. It should be 1, because a group
     /// shares its keys.
     pub key_sets: usize,
@@ -54,12 +54,12 @@ pub struct Registrations {
 
 /// Delivery statistics for one rekey.
 #[derive(Debug, Clone, Default)]
-pub struct Rekeyed {
+pub struct RekeyStats {
     /// The time from the rekey request to the acknowledgement, for each member that accepted the
     /// rekey.
-    pub times: Times,
+    pub latencies: Latencies,
     /// The number of members that rejected the rekey, by reason.
-    pub refused: Failures,
+    pub rejections: Failures,
     /// The number of distinct traffic key sets that members received.
     pub key_sets: usize,
 }
@@ -67,50 +67,50 @@ pub struct Rekeyed {
 /// A set of simulated members, stopped on drop.
 pub struct Fleet {
     members: JoinSet<()>,
-    reports: mpsc::UnboundedReceiver<Report>,
+    reports: mpsc::UnboundedReceiver<MemberEvent>,
     counters: Arc<Counters>,
     permits: Arc<Semaphore>,
-    parallel: usize,
+    concurrency: usize,
     count: usize,
 }
 
 impl Fleet {
     /// Creates the members without starting their registration.
-    pub async fn new(orders: Orders) -> Result<Self> {
-        let count = orders.credentials.len();
+    pub async fn new(config: FleetConfig) -> Result<Self> {
+        let count = config.credentials.len();
         ensure!(
-            count <= MOST_MEMBERS,
-            "at most {MOST_MEMBERS} members can be simulated"
+            count <= MAX_MEMBERS,
+            "at most {MAX_MEMBERS} members can be simulated"
         );
         ensure!(
-            !orders.servers.is_empty(),
+            !config.servers.is_empty(),
             "at least one key server address is required"
         );
-        allow_files(count)?;
+        raise_open_file_limit(count)?;
         let (reports, received) = mpsc::unbounded_channel();
-        let shared = Shared {
+        let shared = FleetContext {
             permits: Arc::new(Semaphore::new(0)),
             reports,
             counters: Arc::new(Counters::default()),
         };
         let mut members = JoinSet::new();
-        for (index, credentials) in orders.credentials.into_iter().enumerate() {
-            let plan = Plan {
-                local: SocketAddr::from((address(index)?, 0)),
-                server: orders.servers[index % orders.servers.len()],
+        for (index, credentials) in config.credentials.into_iter().enumerate() {
+            let plan = MemberConfig {
+                local: SocketAddr::from((member_address(index)?, 0)),
+                server: config.servers[index % config.servers.len()],
                 name: member_name(index),
                 credentials,
-                key_exchange: orders.key_exchange,
-                group_id: orders.group_id,
+                key_exchange: config.key_exchange,
+                group_id: config.group_id,
             };
-            members.spawn(Member::new(plan, shared.clone()).await?.live());
+            members.spawn(Member::new(plan, shared.clone()).await?.run());
         }
         Ok(Self {
             members,
             reports: received,
             counters: shared.counters,
             permits: shared.permits,
-            parallel: orders.parallel.max(1),
+            concurrency: config.concurrency.max(1),
             count,
         })
     }
@@ -120,80 +120,85 @@ impl Fleet {
     }
 
     /// Starts all registrations and waits up to `timeout` for each to succeed or fail.
-    pub async fn register(&mut self, limit: Duration) -> Registrations {
-        let mut told = Registrations::default();
-        let (mut times, mut sender_ids) = (Vec::with_capacity(self.count), BTreeSet::new());
+    pub async fn register(&mut self, timeout: Duration) -> RegistrationStats {
+        let mut stats = RegistrationStats::default();
+        let (mut latencies, mut sender_ids) = (Vec::with_capacity(self.count), BTreeSet::new());
         let mut key_sets = BTreeSet::new();
-        let began = runtime::clock::now();
-        self.permits.add_permits(self.parallel);
-        while times.len() + told.failures.total() < self.count {
-            match self.next(began + limit).await {
-                Some(Report::Registered {
-                    took,
-                    sender_ids: own,
+        let started = runtime::clock::now();
+        self.permits.add_permits(self.concurrency);
+        while latencies.len() + stats.failures.total() < self.count {
+            match self.next_event(started + timeout).await {
+                Some(MemberEvent::Registered {
+                    latency,
+                    sender_ids: assigned,
                     keys,
                 }) => {
-                    times.push(took);
+                    latencies.push(latency);
                     key_sets.insert(keys);
-                    let shared = own.into_iter().filter(|id| !sender_ids.insert(*id));
-                    told.shared_sender_ids += shared.count();
+                    let duplicates = assigned.into_iter().filter(|id| !sender_ids.insert(*id));
+                    stats.duplicate_sender_ids += duplicates.count();
                 }
-                Some(Report::Failed(reason)) => told.failures.add(reason),
-                Some(Report::Rekeyed { .. } | Report::RefusedRekey(_)) => {}
+                Some(MemberEvent::Failed(reason)) => stats.failures.add(reason),
+                Some(MemberEvent::Rekeyed { .. } | MemberEvent::RekeyRejected(_)) => {}
                 None => break,
             }
         }
-        told.elapsed = runtime::clock::now().saturating_duration_since(began);
-        for _ in times.len() + told.failures.total()..self.count {
-            told.failures.add("not registered in time".to_owned());
+        stats.elapsed = runtime::clock::now().saturating_duration_since(started);
+        for _ in latencies.len() + stats.failures.total()..self.count {
+            stats.failures.add("not registered in time".to_owned());
         }
-        told.key_sets = key_sets.len();
-        told.times = Times::new(times);
-        told.repeated = self.counters.repeated_requests.load(Ordering::Relaxed);
-        told
+        stats.key_sets = key_sets.len();
+        stats.latencies = Latencies::new(latencies);
+        stats.retransmissions = self.counters.retransmitted_requests.load(Ordering::Relaxed);
+        stats
     }
 
     /// Returns the number of duplicate rekeys that members have received.
-    pub fn copies(&self) -> u64 {
-        self.counters.repeated_rekeys.load(Ordering::Relaxed)
+    pub fn duplicate_rekeys(&self) -> u64 {
+        self.counters.duplicate_rekeys.load(Ordering::Relaxed)
     }
 
     /// Waits until `expected` members have processed the rekey requested at `started`, or until
     /// `timeout` has elapsed since then.
-    pub async fn rekeyed(&mut self, began: Instant, wanted: usize, limit: Duration) -> Rekeyed {
-        let mut told = Rekeyed::default();
-        let (mut times, mut key_sets) = (Vec::with_capacity(wanted), BTreeSet::new());
-        while times.len() + told.refused.total() < wanted {
-            match self.next(began + limit).await {
-                Some(Report::Rekeyed { at, keys }) => {
-                    times.push(at.saturating_duration_since(began));
+    pub async fn wait_for_rekey(
+        &mut self,
+        started: Instant,
+        expected: usize,
+        timeout: Duration,
+    ) -> RekeyStats {
+        let mut stats = RekeyStats::default();
+        let (mut latencies, mut key_sets) = (Vec::with_capacity(expected), BTreeSet::new());
+        while latencies.len() + stats.rejections.total() < expected {
+            match self.next_event(started + timeout).await {
+                Some(MemberEvent::Rekeyed { at, keys }) => {
+                    latencies.push(at.saturating_duration_since(started));
                     key_sets.insert(keys);
                 }
-                Some(Report::RefusedRekey(reason)) => told.refused.add(reason),
-                Some(Report::Registered { .. } | Report::Failed(_)) => {}
+                Some(MemberEvent::RekeyRejected(reason)) => stats.rejections.add(reason),
+                Some(MemberEvent::Registered { .. } | MemberEvent::Failed(_)) => {}
                 None => break,
             }
         }
-        told.times = Times::new(times);
-        told.key_sets = key_sets.len();
-        told
+        stats.latencies = Latencies::new(latencies);
+        stats.key_sets = key_sets.len();
+        stats
     }
 
     /// Returns the next member event, or `None` if none arrives before `deadline`.
-    async fn next(&mut self, deadline: Instant) -> Option<Report> {
+    async fn next_event(&mut self, deadline: Instant) -> Option<MemberEvent> {
         let report = tokio::time::timeout_at(deadline.into(), self.reports.recv());
         report.await.ok().flatten()
     }
 
     /// Stops all members without notifying the key servers, as a power failure would.
-    pub async fn end(mut self) {
+    pub async fn abort(mut self) {
         self.members.shutdown().await;
     }
 }
 
 /// Returns a member's loopback address. Addresses start at 127.16.0.0 to avoid those used by key
 /// servers and tests.
-fn address(index: usize) -> Result<Ipv4Addr> {
+fn member_address(index: usize) -> Result<Ipv4Addr> {
     let first = u32::from(Ipv4Addr::new(127, 16, 0, 0));
     let index = u32::try_from(index)?;
     Ok(Ipv4Addr::from(first + index))
@@ -201,17 +206,18 @@ fn address(index: usize) -> Result<Ipv4Addr> {
 
 /// Raises the soft `RLIMIT_NOFILE` to allow one socket per member. Fails if the hard limit is too
 /// low.
-fn allow_files(members: usize) -> Result<()> {
-    let wanted = u64::try_from(members)? + OTHER_FILES;
+fn raise_open_file_limit(members: usize) -> Result<()> {
+    let required = u64::try_from(members)? + RESERVED_FDS;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    if soft >= wanted {
+    if soft >= required {
         return Ok(());
     }
     ensure!(
-        hard >= wanted,
-        "{members} members need {wanted} open files, but the hard limit is {hard}; raise it with `ulimit -n`"
+        hard >= required,
+        "{members} members need {required} open files, but the hard limit is {hard}; raise it with `ulimit -n`"
     );
-    setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).context("failed to raise the open file limit")
+    setrlimit(Resource::RLIMIT_NOFILE, required, hard)
+        .context("failed to raise the open file limit")
 }
 
 #[cfg(test)]
@@ -219,9 +225,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_has_an_address_of_its_own_on_the_loopback_interface() {
-        let first = address(0).expect("an address");
-        let last = address(MOST_MEMBERS - 1).expect("an address");
+    fn member_addresses_stay_within_loopback_range() {
+        let first = member_address(0).expect("an address");
+        let last = member_address(MAX_MEMBERS - 1).expect("an address");
         assert_eq!(first, Ipv4Addr::new(127, 16, 0, 0));
         assert_eq!(last, Ipv4Addr::new(127, 31, 255, 255));
         assert!(first.is_loopback() && last.is_loopback());

@@ -23,4 +23,4 @@ pub mod stats;
 /// The ID of the group that simulated members join.
 pub const GROUP_ID: u32 = 8_008;
 /// The name of the group that simulated members join.
-pub const GROUP: &str = "load";
+pub const GROUP_NAME: &str = "load";

@@ -7,34 +7,34 @@ use processes::Stat;
 
 /// The CPU and memory usage of one or more processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// User and system CPU time, including that of exited child processes.
-    pub processor: Duration,
+    pub cpu_time: Duration,
     /// The resident set size in bytes.
-    pub resident: u64,
+    pub rss_bytes: u64,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Returns the combined usage of the processes in `pids`.
-    pub fn of(ids: &[u32]) -> Result<Self> {
+    pub fn from_pids(pids: &[u32]) -> Result<Self> {
         let mut usage = Self::default();
-        for id in ids {
+        for pid in pids {
             let read = |name: &str| {
-                std::fs::read_to_string(format!("/proc/{id}/{name}"))
-                    .with_context(|| format!("process {id} is not running"))
+                std::fs::read_to_string(format!("/proc/{pid}/{name}"))
+                    .with_context(|| format!("process {pid} is not running"))
             };
-            usage.processor += Stat::parse(&read("stat")?)
-                .with_context(|| format!("failed to parse /proc/{id}/stat"))?
-                .processor;
-            usage.resident += resident(&read("status")?)
-                .with_context(|| format!("failed to parse /proc/{id}/status"))?;
+            usage.cpu_time += Stat::parse(&read("stat")?)
+                .with_context(|| format!("failed to parse /proc/{pid}/stat"))?
+                .cpu_time;
+            usage.rss_bytes += parse_rss(&read("status")?)
+                .with_context(|| format!("failed to parse /proc/{pid}/status"))?;
         }
         Ok(usage)
     }
 }
 
 /// Parses the `VmRSS` field and converts it from KiB to bytes.
-fn resident(status: &str) -> Option<u64> {
+fn parse_rss(status: &str) -> Option<u64> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -47,23 +47,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_program_does_not_hide_its_time() {
+    fn parses_cpu_time_when_process_name_has_parentheses() {
         let stat = "17 (a) b (c) S 1 17 17 0 -1 4194560 9 0 0 0 150 25 10 5 20 0 1 0 5 0 0";
-        let processor = |text| Stat::parse(text).map(|it| it.processor);
-        assert_eq!(processor(stat), Some(Duration::from_millis(1900)));
-        assert_eq!(processor("17 (a) S 1"), None);
+        let cpu_time = |text| Stat::parse(text).map(|it| it.cpu_time);
+        assert_eq!(cpu_time(stat), Some(Duration::from_millis(1900)));
+        assert_eq!(cpu_time("17 (a) S 1"), None);
     }
 
     #[test]
-    fn resident_memory_is_read_in_octets() {
+    fn resident_memory_is_read_in_bytes() {
         let status = "Name:\tkeyserver\nVmHWM:\t   30 kB\nVmRSS:\t   20 kB\n";
-        assert_eq!(resident(status), Some(20_480));
-        assert_eq!(resident("Name:\tkeyserver\n"), None);
+        assert_eq!(parse_rss(status), Some(20_480));
+        assert_eq!(parse_rss("Name:\tkeyserver\n"), None);
     }
 
     #[test]
     fn this_process_uses_memory() {
-        let usage = Usage::of(&[std::process::id()]).expect("this process is running");
-        assert!(usage.resident > 0);
+        let usage =
+            ResourceUsage::from_pids(&[std::process::id()]).expect("this process is running");
+        assert!(usage.rss_bytes > 0);
     }
 }

@@ -20,29 +20,29 @@ use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use processes::Daemon;
 use runtime::tls::TlsFiles;
 use serde_json::json;
-use testbed::provision::certificates::{Authority, Subject};
+use testbed::provision::certificates::{LabCa, Subject};
 
 use super::credentials::{member_name, subject};
-use super::ports::Ports;
-use super::{GROUP, GROUP_ID};
+use super::ports::PortReservations;
+use super::{GROUP_ID, GROUP_NAME};
 
 /// The maximum number of key servers per group.
-const MOST: usize = 8;
+const MAX_KEY_SERVERS: usize = 8;
 /// The timeout for key servers to become ready.
-const PATIENCE: Duration = Duration::from_secs(180);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The interval between readiness checks.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The keys or CA with which the key servers authenticate members.
-pub enum Trust<'a> {
+pub enum MemberTrust<'a> {
     /// The pre-shared key of each member, by member index.
     PreSharedKeys(&'a [Vec<u8>]),
-    Certificates(&'a Authority),
+    Certificates(&'a LabCa),
 }
 
 /// The group settings of a load test.
 #[derive(Debug, Clone, Copy)]
-pub struct Terms {
+pub struct GroupOptions {
     /// The number of members per unicast rekey batch.
     pub batch_size: u32,
     /// The time to wait for a member's acknowledgement before retransmitting the rekey.
@@ -51,7 +51,7 @@ pub struct Terms {
     pub other_groups: u32,
 }
 
-impl Default for Terms {
+impl Default for GroupOptions {
     fn default() -> Self {
         let policy = crds::policy::RekeyPolicy::default();
         Self {
@@ -71,39 +71,39 @@ struct KeyServer {
 }
 
 /// A set of running key servers, stopped on drop.
-pub struct Servers {
+pub struct KeyServerCluster {
     // Fields drop in declaration order, so the processes stop before their ports and files are
     // released.
     processes: Vec<Daemon>,
     servers: Vec<KeyServer>,
     client: Client,
-    _ports: Ports,
+    _ports: PortReservations,
     directory: tempfile::TempDir,
 }
 
-impl Servers {
+impl KeyServerCluster {
     /// Starts `count` key servers from the binary in `bin_dir` and waits until they serve the
     /// group.
     pub async fn start(
         count: usize,
-        programs: &Path,
-        trust: &Trust<'_>,
-        terms: Terms,
+        bin_dir: &Path,
+        trust: &MemberTrust<'_>,
+        settings: GroupOptions,
     ) -> Result<Self> {
         ensure!(
-            (1..=MOST).contains(&count),
-            "the number of key servers must be between 1 and {MOST}"
+            (1..=MAX_KEY_SERVERS).contains(&count),
+            "the number of key servers must be between 1 and {MAX_KEY_SERVERS}"
         );
-        let program = programs.join("keyserver");
+        let binary = bin_dir.join("keyserver");
         ensure!(
-            program.is_file(),
+            binary.is_file(),
             "{} does not exist; build it with `cargo build --workspace --release`",
-            program.display()
+            binary.display()
         );
         let directory = tempfile::Builder::new().prefix("getvpn-load-").tempdir()?;
-        let mut ports = Ports::default();
-        let servers = plan(count, &mut ports)?;
-        let client = write_all(directory.path(), &servers, trust, &mut ports)?;
+        let mut ports = PortReservations::default();
+        let servers = assign_addresses(count, &mut ports)?;
+        let client = write_config_files(directory.path(), &servers, trust, &mut ports)?;
         let mut running = Self {
             processes: Vec::new(),
             servers,
@@ -111,41 +111,41 @@ impl Servers {
             _ports: ports,
             directory,
         };
-        running.spawn(&program)?;
-        running.ready(terms).await?;
+        running.spawn(&binary)?;
+        running.create_groups(settings).await?;
         Ok(running)
     }
 
-    pub fn ike(&self) -> Vec<SocketAddr> {
+    pub fn ike_addresses(&self) -> Vec<SocketAddr> {
         self.servers.iter().map(|server| server.ike).collect()
     }
 
     /// Returns the PIDs of the key servers.
-    pub fn ids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         self.processes.iter().map(Daemon::id).collect()
     }
 
     /// Returns an admin client for the current primary, waiting if an election is in progress.
     pub async fn primary(&self) -> Result<Client> {
-        let deadline = runtime::clock::now() + PATIENCE;
+        let deadline = runtime::clock::now() + READY_TIMEOUT;
         loop {
             let status = self.client.status().await?;
             if let Some(address) = status.primary_admin_address {
-                return Ok(self.client.clone().at(vec![address]));
+                return Ok(self.client.clone().with_addresses(vec![address]));
             }
             ensure!(
                 runtime::clock::now() < deadline,
                 "timed out waiting for a primary"
             );
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the warning and error lines from the key servers' logs.
-    pub fn trouble(&self) -> Vec<String> {
+    pub fn logged_warnings(&self) -> Vec<String> {
         let mut found = Vec::new();
         for server in &self.servers {
-            let log = std::fs::read_to_string(self.log(&server.name)).unwrap_or_default();
+            let log = std::fs::read_to_string(self.log_path(&server.name)).unwrap_or_default();
             let lines = log
                 .lines()
                 .filter(|line| line.contains("WARN") || line.contains("ERROR"));
@@ -154,67 +154,70 @@ impl Servers {
         found
     }
 
-    fn log(&self, name: &str) -> PathBuf {
+    fn log_path(&self, name: &str) -> PathBuf {
         self.directory.path().join(format!("{name}.log"))
     }
 
-    fn spawn(&mut self, program: &Path) -> Result<()> {
+    fn spawn(&mut self, binary: &Path) -> Result<()> {
         for KeyServer { name, .. } in &self.servers {
-            let mut command = Command::new(program);
+            let mut command = Command::new(binary);
             command
                 .arg("--config")
                 .arg(self.directory.path().join(format!("{name}.yaml")))
                 .env("GETVPN_LOG", "info");
-            let process = Daemon::start(&mut command, &self.log(name))?;
+            let process = Daemon::start(&mut command, &self.log_path(name))?;
             self.processes.push(process);
         }
         Ok(())
     }
 
     /// Creates the groups and waits until every key server has their keys.
-    async fn ready(&mut self, terms: Terms) -> Result<()> {
-        let deadline = runtime::clock::now() + PATIENCE;
-        let policy = policy(terms)?;
-        let (mut made, mut refused) = (false, String::new());
+    async fn create_groups(&mut self, settings: GroupOptions) -> Result<()> {
+        let deadline = runtime::clock::now() + READY_TIMEOUT;
+        let policy = policy(settings)?;
+        let (mut created, mut last_error) = (false, String::new());
         loop {
             self.check_alive()?;
-            if !made && self.is_led().await {
+            if !created && self.all_know_primary().await {
                 // The request can fail because of a new election, so keep the error and retry.
                 match self.client.put_group(&policy).await {
-                    Ok(_) => made = true,
-                    Err(error) => refused = format!(": {error}"),
+                    Ok(_) => created = true,
+                    Err(error) => last_error = format!(": {error}"),
                 }
             }
-            if made && self.is_keyed(GROUP).await {
-                return self.add_groups(&policy, terms.other_groups).await;
+            if created && self.all_have_keys(GROUP_NAME).await {
+                return self.add_groups(&policy, settings.other_groups).await;
             }
             if runtime::clock::now() > deadline {
                 bail!(
-                    "the key servers did not start serving the group within {} s{refused}",
-                    PATIENCE.as_secs()
+                    "the key servers did not start serving the group within {} s{last_error}",
+                    READY_TIMEOUT.as_secs()
                 );
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     fn check_alive(&mut self) -> Result<()> {
         for (server, process) in self.servers.iter().zip(&mut self.processes) {
-            if process.has_ended() {
-                bail!("key server {} exited: {}", server.name, process.said());
+            if process.has_exited() {
+                bail!("key server {} exited: {}", server.name, process.log_tail());
             }
         }
         Ok(())
     }
 
     /// Returns whether every key server has a quorum and knows the primary.
-    async fn is_led(&self) -> bool {
+    async fn all_know_primary(&self) -> bool {
         for server in &self.servers {
-            let client = self.client.clone().at(vec![server.admin.to_string()]);
-            let led = client.status().await.is_ok_and(|status| {
+            let client = self
+                .client
+                .clone()
+                .with_addresses(vec![server.admin.to_string()]);
+            let knows_primary = client.status().await.is_ok_and(|status| {
                 status.role != ServerRole::NoQuorum && status.primary_admin_address.is_some()
             });
-            if !led {
+            if !knows_primary {
                 return false;
             }
         }
@@ -225,35 +228,38 @@ impl Servers {
     async fn add_groups(&self, policy: &GroupPolicy, count: u32) -> Result<()> {
         for number in 1..=count {
             let mut other = policy.clone();
-            other.name = format!("{GROUP}-{number}");
+            other.name = format!("{GROUP_NAME}-{number}");
             other.group_id = GROUP_ID + number;
             // Use Ed25519, because generating an RSA key for each group would take minutes.
             other.rekey.signature = SignatureAlgorithm::Ed25519;
             self.client.put_group(&other).await?;
         }
-        let deadline = runtime::clock::now() + PATIENCE;
+        let deadline = runtime::clock::now() + READY_TIMEOUT;
         for number in 1..=count {
-            let name = format!("{GROUP}-{number}");
-            while !self.is_keyed(&name).await {
+            let name = format!("{GROUP_NAME}-{number}");
+            while !self.all_have_keys(&name).await {
                 ensure!(
                     runtime::clock::now() < deadline,
                     "timed out waiting for the keys of group {name}"
                 );
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// Returns whether every key server has the keys of `group`.
-    async fn is_keyed(&self, group: &str) -> bool {
+    async fn all_have_keys(&self, group: &str) -> bool {
         for server in &self.servers {
-            let client = self.client.clone().at(vec![server.admin.to_string()]);
-            let keyed = client
+            let client = self
+                .client
+                .clone()
+                .with_addresses(vec![server.admin.to_string()]);
+            let has_keys = client
                 .group(group)
                 .await
                 .is_ok_and(|status| status.rekey_sa.is_some() && !status.traffic_keys.is_empty());
-            if !keyed {
+            if !has_keys {
                 return false;
             }
         }
@@ -263,14 +269,14 @@ impl Servers {
 
 /// Assigns names and addresses to `count` key servers. Each gets its own IP address, because
 /// members expect all of them to use the same IKE port.
-fn plan(count: usize, ports: &mut Ports) -> Result<Vec<KeyServer>> {
-    let ike = ports.take()?;
+fn assign_addresses(count: usize, ports: &mut PortReservations) -> Result<Vec<KeyServer>> {
+    let ike = ports.reserve()?;
     let servers = (0..count).map(|index| {
         let address = Ipv4Addr::new(127, 0, 2, u8::try_from(index + 1)?);
         Ok(KeyServer {
             name: format!("ks-{index}"),
             ike: SocketAddr::from((address, ike)),
-            admin: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.take()?)),
+            admin: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.reserve()?)),
         })
     });
     servers.collect()
@@ -278,24 +284,24 @@ fn plan(count: usize, ports: &mut Ports) -> Result<Vec<KeyServer>> {
 
 /// Writes all configuration, key and certificate files, and returns an admin API client that uses
 /// them.
-fn write_all(
+fn write_config_files(
     directory: &Path,
     servers: &[KeyServer],
-    trust: &Trust<'_>,
-    ports: &mut Ports,
+    trust: &MemberTrust<'_>,
+    ports: &mut PortReservations,
 ) -> Result<Client> {
-    let tls = Authority::new("getvpn load administration")?;
+    let tls = LabCa::new("getvpn load administration")?;
     write(directory, "tls-ca.pem", tls.certificate())?;
     let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
     write(directory, "sealing.key", &sealing_key)?;
     match trust {
-        Trust::PreSharedKeys(keys) => write(directory, "psk.yaml", &key_file(keys))?,
-        Trust::Certificates(authority) => write(directory, "ike-ca.pem", authority.certificate())?,
+        MemberTrust::PreSharedKeys(keys) => write(directory, "psk.yaml", &render_psk_file(keys))?,
+        MemberTrust::Certificates(ca) => write(directory, "ike-ca.pem", ca.certificate())?,
     }
-    let nat_traversal = ports.take()?;
+    let nat_traversal = ports.reserve()?;
     let (mut peers, mut listening) = (Vec::new(), Vec::new());
     for (index, server) in servers.iter().enumerate() {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.take()?));
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.reserve()?));
         peers.push(MemberConfig {
             name: server.name.clone(),
             address: Some(address.to_string()),
@@ -312,12 +318,12 @@ fn write_all(
         let identity = format!("{name}.keyserver.getvpn");
         let mut authentication = Authentication::default();
         match trust {
-            Trust::PreSharedKeys(_) => {
+            MemberTrust::PreSharedKeys(_) => {
                 authentication.pre_shared_keys_file = Some("psk.yaml".into())
             }
-            Trust::Certificates(authority) => {
+            MemberTrust::Certificates(ca) => {
                 let (chain, key) = (format!("ike-{name}.pem"), format!("ike-{name}.key"));
-                authority.issue(
+                ca.issue(
                     &subject(&identity),
                     &directory.join(&chain),
                     &directory.join(&key),
@@ -367,7 +373,7 @@ fn write_all(
                 },
             },
             metrics: Some(MetricsConfig {
-                listen: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.take()?)),
+                listen: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.reserve()?)),
                 certificate_renew_before_seconds: default_certificate_renew_before(),
             }),
             timing: TimingConfig::default(),
@@ -379,10 +385,12 @@ fn write_all(
     let files = issue(&tls, directory, "administrator")?;
     let addresses = servers.iter().map(|it| it.admin.to_string()).collect();
     let client = Client::new(addresses, Arc::new(runtime::tls::client(&files)?));
-    Ok(client.with_timeout(PATIENCE).with_connect_timeout(PATIENCE))
+    Ok(client
+        .with_timeout(READY_TIMEOUT)
+        .with_connect_timeout(READY_TIMEOUT))
 }
 
-fn issue(tls: &Authority, directory: &Path, name: &str) -> Result<TlsFiles> {
+fn issue(tls: &LabCa, directory: &Path, name: &str) -> Result<TlsFiles> {
     let subject = Subject {
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
         ..subject(name)
@@ -397,7 +405,7 @@ fn issue(tls: &Authority, directory: &Path, name: &str) -> Result<TlsFiles> {
 }
 
 /// Renders the key servers' pre-shared key file, with one key per member.
-fn key_file(keys: &[Vec<u8>]) -> String {
+fn render_psk_file(keys: &[Vec<u8>]) -> String {
     let lines = keys.iter().enumerate().map(|(index, key)| {
         let (name, key) = (member_name(index), hex::encode(key));
         format!("- {{ identity: {{ type: FQDN, value: {name} }}, key: {key} }}\n")
@@ -405,13 +413,13 @@ fn key_file(keys: &[Vec<u8>]) -> String {
     lines.collect()
 }
 
-fn policy(terms: Terms) -> Result<GroupPolicy> {
-    let milliseconds = terms.acknowledgement_timeout.as_millis();
+fn policy(settings: GroupOptions) -> Result<GroupPolicy> {
+    let milliseconds = settings.acknowledgement_timeout.as_millis();
     Ok(serde_json::from_value(json!({
-        "name": GROUP,
+        "name": GROUP_NAME,
         "groupId": GROUP_ID,
         "rekey": {
-            "batchSize": terms.batch_size,
+            "batchSize": settings.batch_size,
             "acknowledgementTimeoutMs": u32::try_from(milliseconds)?,
         },
         "securityAssociations": [{

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 /// A sorted list of measured latencies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Times {
+pub struct Latencies {
     sorted: Vec<Duration>,
 }
 
-impl Times {
+impl Latencies {
     /// Creates the list from unsorted latencies.
     pub fn new(mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
@@ -26,19 +26,19 @@ impl Times {
         self.sorted.is_empty()
     }
 
-    /// Returns the time by which `per_mille` thousandths of `total` expected events had completed
-    /// (nearest rank), or `None` if too few completed.
-    pub fn reached(&self, per_mille: usize, all: usize) -> Option<Duration> {
-        let rank = all.saturating_mul(per_mille).div_ceil(1000).max(1);
+    /// Returns the time by which `chance_per_mille` thousandths of `total` expected events had
+    /// completed (nearest rank), or `None` if too few completed.
+    pub fn percentile_of_total(&self, per_mille: usize, total: usize) -> Option<Duration> {
+        let rank = total.saturating_mul(per_mille).div_ceil(1000).max(1);
         self.sorted.get(rank - 1).copied()
     }
 
     /// Returns a latency percentile, specified in thousandths (990 is the 99th percentile).
     pub fn percentile(&self, per_mille: usize) -> Option<Duration> {
-        self.reached(per_mille, self.len())
+        self.percentile_of_total(per_mille, self.len())
     }
 
-    pub fn longest(&self) -> Option<Duration> {
+    pub fn max_latency(&self) -> Option<Duration> {
         self.sorted.last().copied()
     }
 }
@@ -73,7 +73,7 @@ impl fmt::Display for Failures {
 }
 
 /// Formats a duration in milliseconds, or a dash for `None`.
-pub fn milliseconds(time: Option<Duration>) -> String {
+pub fn format_millis(time: Option<Duration>) -> String {
     time.map_or_else(
         || "–".to_owned(),
         |time| format!("{:.1} ms", time.as_secs_f64() * 1e3),
@@ -93,8 +93,8 @@ pub fn per_second(count: usize, time: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    fn times(milliseconds: impl IntoIterator<Item = u64>) -> Times {
-        Times::new(
+    fn times(milliseconds: impl IntoIterator<Item = u64>) -> Latencies {
+        Latencies::new(
             milliseconds
                 .into_iter()
                 .map(Duration::from_millis)
@@ -103,22 +103,28 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_times_that_were_measured_and_never_round_down() {
+    fn percentiles_use_nearest_rank() {
         let hundred = times((1..=100).rev());
         assert_eq!(hundred.percentile(500), Some(Duration::from_millis(50)));
         assert_eq!(hundred.percentile(990), Some(Duration::from_millis(99)));
         assert_eq!(hundred.percentile(999), Some(Duration::from_millis(100)));
-        assert_eq!(hundred.longest(), Some(Duration::from_millis(100)));
+        assert_eq!(hundred.max_latency(), Some(Duration::from_millis(100)));
         assert_eq!(times([7]).percentile(500), Some(Duration::from_millis(7)));
         assert_eq!(times([]).percentile(500), None);
     }
 
     #[test]
-    fn what_too_few_reached_was_not_reached() {
+    fn percentile_of_total_is_none_if_too_few_completed() {
         let nine_of_ten = times(1..=9);
-        assert_eq!(nine_of_ten.reached(500, 10), Some(Duration::from_millis(5)));
-        assert_eq!(nine_of_ten.reached(900, 10), Some(Duration::from_millis(9)));
-        assert_eq!(nine_of_ten.reached(999, 10), None);
+        assert_eq!(
+            nine_of_ten.percentile_of_total(500, 10),
+            Some(Duration::from_millis(5))
+        );
+        assert_eq!(
+            nine_of_ten.percentile_of_total(900, 10),
+            Some(Duration::from_millis(9))
+        );
+        assert_eq!(nine_of_ten.percentile_of_total(999, 10), None);
     }
 
     #[test]
@@ -133,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_events_by_seconds_and_an_instant_has_none() {
+    fn computes_rates_and_formats_milliseconds() {
         assert!((per_second(500, Duration::from_millis(250)) - 2000.0).abs() < 1e-9);
         assert!(per_second(5, Duration::ZERO).abs() < f64::EPSILON);
         assert_eq!(
-            milliseconds(Some(Duration::from_micros(1250))),
+            format_millis(Some(Duration::from_micros(1250))),
             "1.2 ms".to_owned()
         );
-        assert_eq!(milliseconds(None), "–");
+        assert_eq!(format_millis(None), "–");
     }
 }

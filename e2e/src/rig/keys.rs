@@ -6,7 +6,7 @@ use anyhow::Result;
 use crds::admin::request::{EvictRequest, RekeyRequest};
 use testbed::admin::Admin;
 
-use super::{LIMIT, Rig};
+use super::{Rig, WAIT_TIMEOUT};
 
 impl Rig {
     /// Rekeys the first group, retrying until a key server accepts, and returns the new key
@@ -16,7 +16,7 @@ impl Rig {
     /// timeout with the key servers' last error.
     pub fn rekey(&self, request: &RekeyRequest) -> Result<u64> {
         let (admin, group) = (Admin::new(&self.name)?, self.group());
-        Self::wait_for("the rekey to be committed", LIMIT, || {
+        Self::wait_for("the rekey to be committed", WAIT_TIMEOUT, || {
             let accepted = admin.group_call(&self.lab, &group, async |client| {
                 client.rekey(&group, request).await
             })?;
@@ -39,10 +39,10 @@ impl Rig {
         self.rekey(request)?;
         let accepted = start.elapsed();
         for (node, before) in members.iter().zip(before) {
-            let what = format!("{} to send with the new key", node.name);
-            Self::wait_for(&what, LIMIT, || {
-                let now = self.active_spi(&node.name)?;
-                Ok((now.is_some() && now != before).then_some(()))
+            let description = format!("{} to send with the new key", node.name);
+            Self::wait_for(&description, WAIT_TIMEOUT, || {
+                let current = self.active_spi(&node.name)?;
+                Ok((current.is_some() && current != before).then_some(()))
             })?;
         }
         Ok(accepted)
@@ -57,14 +57,14 @@ impl Rig {
         let request = EvictRequest {
             member: self.lab.node(member)?.identity.clone(),
         };
-        let mut asked = false;
-        Self::wait_for("the eviction to be committed", LIMIT, || {
+        let mut requested = false;
+        Self::wait_for("the eviction to be committed", WAIT_TIMEOUT, || {
             let rows = self.member_rows()?;
             let listed = rows.iter().any(|row| row.identity == request.member);
-            if asked && !listed {
+            if requested && !listed {
                 return Ok(Some(()));
             }
-            asked |= listed;
+            requested |= listed;
             admin.group_call(&self.lab, &group, async |client| {
                 client.evict(&group, &request).await
             })?;
@@ -74,7 +74,7 @@ impl Rig {
 
     /// Returns the SPI that a member currently uses for sending.
     pub fn active_spi(&self, name: &str) -> Result<Option<String>> {
-        let status = self.member(name)?;
+        let status = self.member_status(name)?;
         let keys = status["groups"][0]["trafficKeys"].as_array();
         let active = keys.and_then(|keys| keys.iter().find(|key| key["phase"] == "active"));
         Ok(active.and_then(|key| key["spi"].as_str().map(str::to_owned)))

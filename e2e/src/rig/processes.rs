@@ -5,7 +5,7 @@ use serde_json::Value;
 use testbed::error::LabError;
 use testbed::node_control;
 
-use super::{LIMIT, Rig};
+use super::{Rig, WAIT_TIMEOUT};
 
 impl Rig {
     /// Kills a node's process with SIGKILL.
@@ -31,7 +31,7 @@ impl Rig {
             // The lab's timeout is meant for interactive use, so keep waiting with the longer test
             // timeout.
             Err(LabError::Deadline { .. }) => {
-                Ok(node_control::wait_serving(&self.lab, node, LIMIT)?)
+                Ok(node_control::wait_ready(&self.lab, node, WAIT_TIMEOUT)?)
             }
             other => Ok(other?),
         }
@@ -41,16 +41,16 @@ impl Rig {
     pub fn start_until(
         &mut self,
         member: &str,
-        what: &str,
-        wanted: impl Fn(&Value) -> bool,
+        description: &str,
+        predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        Self::wait_for(what, LIMIT, || {
+        Self::wait_for(description, WAIT_TIMEOUT, || {
             // Startup can fail while the kernel still holds the killed process's port, so start the
             // member again if it has exited.
             if !self.lab.node(member)?.is_running() {
                 self.start(member)?;
             }
-            Ok(wanted(&self.member(member)?).then_some(()))
+            Ok(predicate(&self.member_status(member)?).then_some(()))
         })
     }
 }

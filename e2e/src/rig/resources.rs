@@ -1,20 +1,20 @@
 //! Loads the example manifests and derives variants of them for tests.
 
-use super::example;
+use super::example_path;
 
 /// Reads the file `name` from `examples/`.
 ///
 /// # Panics
 /// Panics if the example does not exist.
-pub fn text_of(name: &str) -> String {
-    std::fs::read_to_string(example(name))
+pub fn read_example(name: &str) -> String {
+    std::fs::read_to_string(example_path(name))
         .unwrap_or_else(|error| panic!("examples/{name}: {error}"))
 }
 
 /// Returns the quickstart manifest with rules that encrypt all traffic, not only traffic between
 /// members.
 pub fn encrypt_everything() -> String {
-    text_of("quickstart.yaml")
+    read_example("quickstart.yaml")
         .replace("source: 10.1.0.0/16", "source: 0.0.0.0/0")
         .replace("destination: 10.1.0.0/16", "destination: 0.0.0.0/0")
 }
@@ -29,9 +29,9 @@ pub fn with_members(text: &str, members: &[(&str, u32, &str)]) -> String {
         .rsplit_once("---\n")
         .expect("the GroupMember is the last object");
     let mut text = rest.to_owned();
-    for (name, number, more) in members {
+    for (name, count, extra_spec) in members {
         text.push_str(&format!(
-            "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata:\n  name: {name}\n  annotations: {{ lab.getvpn.dev/members: \"{number}\" }}\nspec:\n  groupRef: {{ name: branch }}\n{more}"
+            "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata:\n  name: {name}\n  annotations: {{ lab.getvpn.dev/members: \"{count}\" }}\nspec:\n  groupRef: {{ name: branch }}\n{extra_spec}"
         ));
     }
     text

@@ -13,10 +13,10 @@ use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::state::command::{Action, Command, Rekey};
 
-use super::policy::denies;
+use super::policy::matches_deny_rule;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum Invariant {
     /// A key and nonce pair is never used for two different ciphertexts, whether in ESP packets,
     /// rekeys or IKE SAs.
     NonceOnce,
@@ -48,7 +48,7 @@ pub enum Rule {
 pub struct Violation {
     /// The seed that reproduces the violation.
     pub seed: u64,
-    pub rule: Rule,
+    pub rule: Invariant,
     /// The simulated time since the start of the run.
     pub at: Duration,
     pub how: String,
@@ -56,14 +56,14 @@ pub struct Violation {
 
 /// A violated invariant and a description. The simulation adds the seed and time to form a
 /// `Violation`.
-pub(super) type Broken = (Rule, String);
+pub(super) type CheckFailure = (Invariant, String);
 
 /// The tolerance for [`Invariant::KeyInItsTime`], needed because a member counts a key's lifetime
 /// from when it received the key.
-const LATE: Duration = Duration::from_secs(8);
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(8);
 
 /// The length of an IKE header in bytes.
-const IKE_HEADER: usize = 28;
+const IKE_HEADER_LEN: usize = 28;
 /// The Encrypted and Encrypted Fragment payload types (RFC 7296 §3.14, RFC 7383 §2.5).
 const SK: u8 = 46;
 const SKF: u8 = 53;
@@ -77,33 +77,33 @@ type Digest = [u8; 32];
 type KeyId = (u32, [u8; 16]);
 
 /// The holder of a Sender-ID: a site index and that site's restart count.
-type Life = (usize, u32);
+type Incarnation = (usize, u32);
 
 #[derive(Clone, Copy)]
-struct Key {
+struct CommittedKey {
     /// The sequence number of the commit that added the key.
     introduced: usize,
     /// The key's expiry in log time.
-    ends: LogTime,
+    expires: LogTime,
     /// The latest simulated instant that the key's expiry has ever mapped to. Key servers estimate
     /// a total outage from their wall clocks, so slow clocks extend a key's lifetime.
-    end: Instant,
+    latest_expiry: Instant,
 }
 
 #[derive(Default)]
-pub(super) struct Audit {
+pub(super) struct InvariantChecker {
     /// The policy that the administrator configured.
     pub(super) policy: Option<GroupPolicy>,
     /// The total time for which all key servers were suspended. Members that get keys afterwards
     /// use them for that much longer.
-    pub(super) stood_still: Duration,
+    pub(super) suspended_for: Duration,
     packets: HashMap<(KeyId, u64), Digest>,
     messages: HashMap<([u8; 16], u8, u64), Digest>,
-    senders: HashMap<(KeyId, u32), Life>,
+    senders: HashMap<(KeyId, u32), Incarnation>,
     rekeys: BTreeMap<([u8; 16], u32), BTreeSet<Digest>>,
-    keys: HashMap<KeyId, Key>,
+    keys: HashMap<KeyId, CommittedKey>,
     /// The key that each site last installed for an SPI.
-    held: HashMap<(usize, u32), KeyId>,
+    installed_keys: HashMap<(usize, u32), KeyId>,
     /// Commits so far, including those that a restore removed from the log.
     commits: usize,
     /// For each evicted site, the log index and the commit number of its eviction.
@@ -113,39 +113,39 @@ pub(super) struct Audit {
     outcomes: Vec<Outcome>,
 }
 
-impl Audit {
+impl InvariantChecker {
     /// Records that a key server applied the entry at `index`, and returns whether it was the first
     /// to do so. `to_instant` converts log time to simulated time.
-    pub(super) fn applied(
+    pub(super) fn record_applied(
         &mut self,
         index: usize,
         command: &Command,
         outcome: &Outcome,
         now: Instant,
-        life_left: impl Fn(LogTime) -> Instant,
-    ) -> Result<bool, Broken> {
+        to_instant: impl Fn(LogTime) -> Instant,
+    ) -> Result<bool, CheckFailure> {
         if let Some(known) = self.outcomes.get(index) {
             if known != outcome {
-                let how = format!(
+                let details = format!(
                     "log entry {index} had outcome {known:?} on one key server but {outcome:?} on another"
                 );
-                return Err((Rule::OneOutcome, how));
+                return Err((Invariant::OneOutcome, details));
             }
             return Ok(false);
         }
         self.commits += 1;
         self.outcomes.push(outcome.clone());
         for key in self.keys.values_mut() {
-            key.end = key.end.max(life_left(key.ends));
+            key.latest_expiry = key.latest_expiry.max(to_instant(key.expires));
         }
         if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, outcome) {
-            self.rekeyed(index, rekey, now, life_left)?;
+            self.record_rekey(index, rekey, now, to_instant)?;
         }
         Ok(true)
     }
 
     /// Records that restored key servers continue the log after its first `length` entries.
-    pub(super) fn truncated(&mut self, length: usize) {
+    pub(super) fn record_truncation(&mut self, length: usize) {
         self.outcomes.truncate(length);
         let lost = self
             .evicted
@@ -153,30 +153,30 @@ impl Audit {
         self.lost_evictions.extend(lost.map(|(site, _)| site));
     }
 
-    fn rekeyed(
+    fn record_rekey(
         &mut self,
         index: usize,
         rekey: &Rekey,
         now: Instant,
-        life_left: impl Fn(LogTime) -> Instant,
-    ) -> Result<(), Broken> {
+        to_instant: impl Fn(LogTime) -> Instant,
+    ) -> Result<(), CheckFailure> {
         for key in &rekey.traffic_keys {
             // Ignore empty keys, which a key reset uses only to skip SPIs.
             let Some(bytes) = key.keying_material.as_bytes().first_chunk() else {
                 continue;
             };
-            let new = Key {
+            let new = CommittedKey {
                 introduced: self.commits,
-                ends: key.ends,
-                end: life_left(key.ends).max(now),
+                expires: key.ends,
+                latest_expiry: to_instant(key.ends).max(now),
             };
             self.keys.insert((key.spi.0, *bytes), new);
         }
         for key in &rekey.rescheduled {
-            let end = life_left(key.ends).max(now);
+            let end = to_instant(key.ends).max(now);
             for (_, known) in self.keys.iter_mut().filter(|(id, _)| id.0 == key.spi.0) {
-                known.ends = key.ends;
-                known.end = known.end.max(end);
+                known.expires = key.ends;
+                known.latest_expiry = known.latest_expiry.max(end);
             }
         }
         let Some(message) = &rekey.message else {
@@ -187,29 +187,29 @@ impl Audit {
             .iter()
             .map(|datagram| sha256(&[datagram]))
             .collect();
-        let number = message.datagrams.first().map_or(0, |it| word(it, 20));
-        let known = self.rekeys.entry((message.spi.0, number)).or_default();
+        let message_id = message.datagrams.first().map_or(0, |it| read_u32(it, 20));
+        let known = self.rekeys.entry((message.spi.0, message_id)).or_default();
         // Restoring the same snapshot twice reuses the reset Message ID. This is allowed because
         // that message's IV depends on its content.
-        if !known.is_empty() && *known != digests && number != RESET_MESSAGE_ID {
-            let how = format!("entry {index}: Message ID {number} was used before");
-            return Err((Rule::MessageIdOnce, how));
+        if !known.is_empty() && *known != digests && message_id != RESET_MESSAGE_ID {
+            let details = format!("entry {index}: Message ID {message_id} was used before");
+            return Err((Invariant::MessageIdOnce, details));
         }
         known.extend(digests);
         Ok(())
     }
 
     /// Records an entry that a split-brain key server treats as committed in its own log.
-    pub(super) fn forked(
+    pub(super) fn record_forked_entry(
         &mut self,
         index: usize,
         command: &Command,
         outcome: &Outcome,
         now: Instant,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), CheckFailure> {
         match (&command.action, outcome) {
             (Action::Rekey(rekey), Outcome::Rekeyed { .. }) => {
-                self.rekeyed(index, rekey, now, |_| now + Duration::from_secs(3600))
+                self.record_rekey(index, rekey, now, |_| now + Duration::from_secs(3600))
             }
             _ => Ok(()),
         }
@@ -217,7 +217,7 @@ impl Audit {
 
     /// Records that `site` is evicted as of the entry at `index`. Returns whether the eviction is
     /// new.
-    pub(super) fn evicted(&mut self, site: usize, index: usize) -> bool {
+    pub(super) fn record_eviction(&mut self, site: usize, index: usize) -> bool {
         let new = !self.is_evicted(site);
         self.evicted.entry(site).or_insert((index, self.commits));
         self.lost_evictions.remove(&site);
@@ -230,88 +230,102 @@ impl Audit {
     }
 
     /// Returns whether the key of `association` was created after `site` was evicted.
-    pub(super) fn is_newer(&self, site: usize, association: &SecurityAssociation) -> bool {
+    pub(super) fn is_key_after_eviction(
+        &self,
+        site: usize,
+        association: &SecurityAssociation,
+    ) -> bool {
         let key = self.keys.get(&key_id(association));
         key.zip(self.evicted.get(&site))
             .is_some_and(|(key, (_, commit))| key.introduced > *commit)
     }
 
     /// Checks an outgoing IKE message: a rekey must be committed, and its nonce must not be reused.
-    pub(super) fn message(&mut self, octets: &[u8]) -> Result<(), Broken> {
-        let Some((header, rest)) = octets.split_at_checked(IKE_HEADER) else {
+    pub(super) fn check_ike_message(&mut self, bytes: &[u8]) -> Result<(), CheckFailure> {
+        let Some((header, rest)) = bytes.split_at_checked(IKE_HEADER_LEN) else {
             return Ok(());
         };
         let spis: [u8; 16] = std::array::from_fn(|at| header[at]);
         let (first, exchange, flags) = (header[16], header[18], header[19]);
         if exchange == GSA_REKEY {
-            let number = word(header, 20);
+            let message_id = read_u32(header, 20);
             let committed = self
                 .rekeys
-                .get(&(spis, number))
-                .is_some_and(|digests| digests.contains(&sha256(&[octets])));
+                .get(&(spis, message_id))
+                .is_some_and(|digests| digests.contains(&sha256(&[bytes])));
             if !committed {
-                let how = format!("rekey {number} was sent but matches no committed rekey");
-                return Err((Rule::CommitBeforeWire, how));
+                let details = format!("rekey {message_id} was sent but matches no committed rekey");
+                return Err((Invariant::CommitBeforeWire, details));
             }
         }
-        let place = match first {
+        let iv_offset = match first {
             SK => 4,
             SKF => 8,
             _ => return Ok(()),
         };
-        let Some(iv) = rest.get(place..).and_then(<[u8]>::first_chunk) else {
+        let Some(iv) = rest.get(iv_offset..).and_then(<[u8]>::first_chunk) else {
             return Ok(());
         };
-        let (iv, digest) = (u64::from_be_bytes(*iv), sha256(&[octets]));
+        let (iv, digest) = (u64::from_be_bytes(*iv), sha256(&[bytes]));
         let nonce = (spis, flags & 0b0000_1000, iv);
         if let Some(known) = self.messages.insert(nonce, digest)
             && known != digest
         {
-            let how = format!("IKE message of exchange type {exchange} reuses nonce {iv:016x}");
-            return Err((Rule::NonceOnce, how));
+            let details = format!("IKE message of exchange type {exchange} reuses nonce {iv:016x}");
+            return Err((Invariant::NonceOnce, details));
         }
         Ok(())
     }
 
     /// Checks that a packet sent unencrypted matches an explicit deny rule.
-    pub(super) fn clear(&self, packet: &[u8]) -> Result<(), Broken> {
-        let denied = self.policy.as_ref().map(|policy| denies(policy, packet));
+    pub(super) fn check_plaintext(&self, packet: &[u8]) -> Result<(), CheckFailure> {
+        let denied = self
+            .policy
+            .as_ref()
+            .map(|policy| matches_deny_rule(policy, packet));
         if denied == Some(true) {
             return Ok(());
         }
-        let how = format!(
+        let details = format!(
             "unencrypted packet matches no deny rule: {}",
             hex::encode(packet)
         );
-        Err((Rule::NothingInClear, how))
+        Err((Invariant::NothingInClear, details))
     }
 
     /// Checks that an outgoing ESP packet has a unique nonce and uses a committed, unexpired key.
-    pub(super) fn sealed(
+    pub(super) fn check_esp_packet(
         &mut self,
         site: usize,
         packet: &[u8],
         now: Instant,
-    ) -> Result<(), Broken> {
-        let spi = word(packet, 0);
-        let key = self.held.get(&(site, spi)).copied().unwrap_or_default();
-        let iv = u64::from(word(packet, 8)) << 32 | u64::from(word(packet, 12));
+    ) -> Result<(), CheckFailure> {
+        let spi = read_u32(packet, 0);
+        let key = self
+            .installed_keys
+            .get(&(site, spi))
+            .copied()
+            .unwrap_or_default();
+        let iv = u64::from(read_u32(packet, 8)) << 32 | u64::from(read_u32(packet, 12));
         let digest = sha256(&[packet]);
         if let Some(known) = self.packets.insert((key, iv), digest)
             && known != digest
         {
-            let how = format!("SPI {spi:08x}: nonce {iv:016x} was used for two different packets");
-            return Err((Rule::NonceOnce, how));
+            let details =
+                format!("SPI {spi:08x}: nonce {iv:016x} was used for two different packets");
+            return Err((Invariant::NonceOnce, details));
         }
         match self.keys.get(&key) {
             None => Err((
-                Rule::KeyCommitted,
+                Invariant::KeyCommitted,
                 format!("SPI {spi:08x} was never committed"),
             )),
-            Some(Key { end, .. }) if now > *end + LATE + self.stood_still => {
+            Some(CommittedKey {
+                latest_expiry: end, ..
+            }) if now > *end + EXPIRY_TOLERANCE + self.suspended_for => {
                 let late = now.saturating_duration_since(*end).as_secs_f64();
-                let how = format!("SPI {spi:08x} was used {late:.1} s after it expired");
-                Err((Rule::KeyInItsTime, how))
+                let details = format!("SPI {spi:08x} was used {late:.1} s after it expired");
+                Err((Invariant::KeyInItsTime, details))
             }
             Some(_) => Ok(()),
         }
@@ -319,33 +333,36 @@ impl Audit {
 
     /// Checks that the keys a site installs are committed, predate any eviction of the site, and
     /// have unique Sender-IDs.
-    pub(super) fn installed(
+    pub(super) fn check_installed_keys(
         &mut self,
         site: usize,
-        life: u32,
+        incarnation: u32,
         plane: &DataPlane,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), CheckFailure> {
         for association in &plane.associations {
             let key @ (spi, _) = key_id(association);
-            self.held.insert((site, spi), key);
+            self.installed_keys.insert((site, spi), key);
             if !self.keys.contains_key(&key) {
-                let how = format!("site {site} holds SPI {spi:08x}, which was never committed");
-                return Err((Rule::KeyCommitted, how));
+                let details = format!("site {site} holds SPI {spi:08x}, which was never committed");
+                return Err((Invariant::KeyCommitted, details));
             }
-            if self.is_newer(site, association) {
-                let how = format!(
+            if self.is_key_after_eviction(site, association) {
+                let details = format!(
                     "site {site} holds SPI {spi:08x}, which was created after its eviction"
                 );
-                return Err((Rule::EvictedHoldsNothingNew, how));
+                return Err((Invariant::EvictedHoldsNothingNew, details));
             }
             for sender in &association.sender_ids {
-                let holder = *self.senders.entry((key, sender.0)).or_insert((site, life));
-                if holder != (site, life) {
-                    let how = format!(
-                        "Sender-ID {} under SPI {spi:08x} is held by both incarnation {life} of site {site} and incarnation {} of site {}",
+                let holder = *self
+                    .senders
+                    .entry((key, sender.0))
+                    .or_insert((site, incarnation));
+                if holder != (site, incarnation) {
+                    let details = format!(
+                        "Sender-ID {} under SPI {spi:08x} is held by both incarnation {incarnation} of site {site} and incarnation {} of site {}",
                         sender.0, holder.1, holder.0
                     );
-                    return Err((Rule::SenderIdOnce, how));
+                    return Err((Invariant::SenderIdOnce, details));
                 }
             }
         }
@@ -358,9 +375,9 @@ fn key_id(association: &SecurityAssociation) -> KeyId {
     (association.spi.0, bytes.copied().unwrap_or_default())
 }
 
-fn word(packet: &[u8], at: usize) -> u32 {
+fn read_u32(packet: &[u8], offset: usize) -> u32 {
     packet
-        .get(at..at + 4)
-        .and_then(|octets| octets.try_into().ok())
+        .get(offset..offset + 4)
+        .and_then(|bytes| bytes.try_into().ok())
         .map_or(0, u32::from_be_bytes)
 }

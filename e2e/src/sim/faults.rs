@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 
 use super::HOUR;
 use super::network::Host;
-use super::rng::Chance;
+use super::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The network starts to drop, duplicate and delay datagrams.
-    Weather,
+    DegradeNetwork,
     /// The network stops dropping, duplicating and delaying datagrams.
-    Fair,
+    RepairNetwork,
     /// A random subset of the hosts is partitioned from the rest.
     Partition,
-    Together,
+    HealPartition,
     /// All traffic from the first host to the second is dropped.
-    Cut(Host, Host),
-    Mend(Host, Host),
+    BlockLink(Host, Host),
+    UnblockLink(Host, Host),
     /// A key server's process or host crashes.
     Crash(usize),
     Restart(usize),
@@ -37,9 +37,9 @@ pub(super) enum Fault {
     FreezeServer(usize, Duration),
     /// All key server hosts and their clocks are suspended for the given duration, like saved VMs.
     /// The flag selects whether their wall clocks are corrected afterwards.
-    StandStill(Duration, bool),
+    Suspend(Duration, bool),
     /// A key server's wall clock jumps ahead.
-    Clock(usize, u64),
+    ClockJump(usize, u64),
     /// A member restarts.
     RestartMember(usize),
     /// A member process is frozen for the given duration.
@@ -55,60 +55,63 @@ pub(super) enum Fault {
 
 /// The number of fault kinds that a seed can enable. The constants below are the indices of four of
 /// these kinds.
-const KINDS: usize = 12;
-const CRASH: usize = 3;
-const DISK: usize = 4;
-const CLOCK: usize = 6;
-const RESTORE: usize = 10;
+const FAULT_KIND_COUNT: usize = 12;
+const KIND_CRASH: usize = 3;
+const KIND_DISK_LOSS: usize = 4;
+const KIND_CLOCK_JUMP: usize = 6;
+const KIND_RESTORE: usize = 10;
 /// The minimum and maximum time between faults, in milliseconds.
-const PAUSE_MS: (u64, u64) = (500, 9_000);
+const FAULT_INTERVAL_MS: (u64, u64) = (500, 9_000);
 /// The minimum and maximum duration of a fault, in milliseconds.
-const LASTING_MS: (u64, u64) = (500, 20_000);
+const FAULT_DURATION_MS: (u64, u64) = (500, 20_000);
 
 /// The faults that have yet to be injected.
 #[derive(Default)]
-pub(super) struct Schedule {
-    coming: Vec<(Instant, Fault)>,
+pub(super) struct FaultSchedule {
+    pending: Vec<(Instant, Fault)>,
 }
 
-impl Schedule {
+impl FaultSchedule {
     /// Generates a random schedule of faults between `from` and `until`.
     pub(super) fn new(
-        chance: &mut Chance,
+        rng: &mut Rng,
         from: Instant,
         until: Instant,
         servers: usize,
         sites: usize,
     ) -> Self {
-        let mut on: Vec<bool> = (0..KINDS).map(|_| chance.per_mille(550)).collect();
+        let mut enabled: Vec<bool> = (0..FAULT_KIND_COUNT)
+            .map(|_| rng.chance_per_mille(550))
+            .collect();
         // Never combine clock jumps with key server restarts. A jump is harmless while key servers
         // run. But after a total outage they derive the downtime from their wall clocks, so a clock
         // error shifts key expiry by the same amount. This is a documented limitation.
-        if on[CLOCK] {
-            if chance.per_mille(500) {
-                on[CRASH] = false;
-                on[DISK] = false;
-                on[RESTORE] = false;
+        if enabled[KIND_CLOCK_JUMP] {
+            if rng.chance_per_mille(500) {
+                enabled[KIND_CRASH] = false;
+                enabled[KIND_DISK_LOSS] = false;
+                enabled[KIND_RESTORE] = false;
             } else {
-                on[CLOCK] = false;
+                enabled[KIND_CLOCK_JUMP] = false;
             }
         }
-        let mut coming = vec![(from, Fault::Backup)];
+        let mut pending = vec![(from, Fault::Backup)];
         let mut at = from;
         loop {
-            at += chance.millis(PAUSE_MS.0, PAUSE_MS.1);
+            at += rng.millis_between(FAULT_INTERVAL_MS.0, FAULT_INTERVAL_MS.1);
             if at >= until {
                 break;
             }
-            let kind = chance.below(KINDS);
-            if on.get(kind) == Some(&true) {
-                let over = (at + chance.millis(LASTING_MS.0, LASTING_MS.1)).min(until);
-                add(&mut coming, chance, kind, (at, over), servers, sites);
+            let kind = rng.below(FAULT_KIND_COUNT);
+            if enabled.get(kind) == Some(&true) {
+                let ends_at =
+                    (at + rng.millis_between(FAULT_DURATION_MS.0, FAULT_DURATION_MS.1)).min(until);
+                schedule_fault(&mut pending, rng, kind, (at, ends_at), servers, sites);
             }
         }
-        coming.sort_by_key(|(at, _)| *at);
-        coming.reverse();
-        Self { coming }
+        pending.sort_by_key(|(at, _)| *at);
+        pending.reverse();
+        Self { pending }
     }
 
     /// Returns the fixed schedule for the 24-hour simulation.
@@ -116,94 +119,97 @@ impl Schedule {
     /// The key servers' wall clocks drift apart. Each key server, including the primary, is down
     /// for an hour. The network is degraded for an hour. Two members restart, one of them while it
     /// cannot reach any key server.
-    pub(super) fn day(start: Instant, servers: usize) -> Self {
+    pub(super) fn for_day(start: Instant, servers: usize) -> Self {
         let at = |hour: u32, minute: u64| start + HOUR * hour + Duration::from_secs(60 * minute);
-        let mut coming = Vec::new();
+        let mut pending = Vec::new();
         for hour in 1..24 {
             let ahead = u64::from(hour) * 250;
-            coming.push((at(hour, 5), Fault::Clock(0, ahead)));
+            pending.push((at(hour, 5), Fault::ClockJump(0, ahead)));
         }
         for (server, hour) in (0..servers).zip([5, 10, 15]) {
-            coming.push((at(hour, 0), Fault::Crash(server)));
-            coming.push((at(hour + 1, 0), Fault::Restart(server)));
+            pending.push((at(hour, 0), Fault::Crash(server)));
+            pending.push((at(hour + 1, 0), Fault::Restart(server)));
             let (site, server) = (Host::Site(1), Host::Server(server));
-            coming.push((at(2, 0), Fault::Cut(site, server)));
-            coming.push((at(2, 20), Fault::Mend(site, server)));
+            pending.push((at(2, 0), Fault::BlockLink(site, server)));
+            pending.push((at(2, 20), Fault::UnblockLink(site, server)));
         }
-        coming.push((at(2, 10), Fault::RestartMember(1)));
-        coming.push((at(8, 30), Fault::RestartMember(0)));
-        coming.push((at(12, 0), Fault::Weather));
-        coming.push((at(13, 0), Fault::Fair));
-        coming.push((at(18, 0), Fault::Rekey { replace: true }));
-        coming.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-        Self { coming }
+        pending.push((at(2, 10), Fault::RestartMember(1)));
+        pending.push((at(8, 30), Fault::RestartMember(0)));
+        pending.push((at(12, 0), Fault::DegradeNetwork));
+        pending.push((at(13, 0), Fault::RepairNetwork));
+        pending.push((at(18, 0), Fault::Rekey { replace: true }));
+        pending.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
+        Self { pending }
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.coming.last().map(|(at, _)| *at)
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.pending.last().map(|(at, _)| *at)
     }
 
     /// Removes and returns the next fault that is due at `now`.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Fault> {
-        self.coming
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Fault> {
+        self.pending
             .pop_if(|(at, _)| *at <= now)
             .map(|(_, fault)| fault)
     }
 }
 
-fn add(
-    coming: &mut Vec<(Instant, Fault)>,
-    chance: &mut Chance,
+fn schedule_fault(
+    pending: &mut Vec<(Instant, Fault)>,
+    rng: &mut Rng,
     kind: usize,
-    (at, over): (Instant, Instant),
+    (at, ends_at): (Instant, Instant),
     servers: usize,
     sites: usize,
 ) {
-    let server = chance.below(servers);
-    let site = chance.below(sites);
-    let mut lasting = |begin, end| coming.extend([(at, begin), (over, end)]);
+    let server = rng.below(servers);
+    let site = rng.below(sites);
+    let mut add_with_recovery = |begin, end| pending.extend([(at, begin), (ends_at, end)]);
     match kind {
-        0 => lasting(Fault::Weather, Fault::Fair),
-        1 => lasting(Fault::Partition, Fault::Together),
+        0 => add_with_recovery(Fault::DegradeNetwork, Fault::RepairNetwork),
+        1 => add_with_recovery(Fault::Partition, Fault::HealPartition),
         2 => {
-            let any = |chance: &mut Chance| {
-                if chance.per_mille(500) {
-                    Host::Server(chance.below(servers))
+            let any = |rng: &mut Rng| {
+                if rng.chance_per_mille(500) {
+                    Host::Server(rng.below(servers))
                 } else {
-                    Host::Site(chance.below(sites))
+                    Host::Site(rng.below(sites))
                 }
             };
-            let (one, other) = (any(chance), any(chance));
-            if one != other {
-                lasting(Fault::Cut(one, other), Fault::Mend(one, other));
+            let (source, target) = (any(rng), any(rng));
+            if source != target {
+                add_with_recovery(
+                    Fault::BlockLink(source, target),
+                    Fault::UnblockLink(source, target),
+                );
             }
         }
-        CRASH => lasting(Fault::Crash(server), Fault::Restart(server)),
-        DISK => coming.push((at, Fault::LoseDisk(server))),
-        5 => coming.push((at, Fault::FreezeServer(server, over - at))),
-        CLOCK => coming.push((at, Fault::Clock(server, chance.next() % 7_200_000))),
-        7 => coming.push((at, Fault::RestartMember(site))),
-        8 => coming.push((at, Fault::FreezeMember(site, over - at))),
-        9 => coming.push((at, Fault::StandStill(over - at, chance.per_mille(500)))),
-        RESTORE => {
-            if chance.per_mille(400) {
-                coming.push((at, Fault::Backup));
+        KIND_CRASH => add_with_recovery(Fault::Crash(server), Fault::Restart(server)),
+        KIND_DISK_LOSS => pending.push((at, Fault::LoseDisk(server))),
+        5 => pending.push((at, Fault::FreezeServer(server, ends_at - at))),
+        KIND_CLOCK_JUMP => pending.push((at, Fault::ClockJump(server, rng.next_u64() % 7_200_000))),
+        7 => pending.push((at, Fault::RestartMember(site))),
+        8 => pending.push((at, Fault::FreezeMember(site, ends_at - at))),
+        9 => pending.push((at, Fault::Suspend(ends_at - at, rng.chance_per_mille(500)))),
+        KIND_RESTORE => {
+            if rng.chance_per_mille(400) {
+                pending.push((at, Fault::Backup));
             }
-            let (first, count) = (server, [1, 2, servers][chance.below(3)].min(servers));
-            if count < servers && chance.per_mille(400) {
+            let (first, count) = (server, [1, 2, servers][rng.below(3)].min(servers));
+            if count < servers && rng.chance_per_mille(400) {
                 // Freeze the next key server, so that it cannot send the restored key servers their
                 // missing entries.
                 let next = (first + count) % servers;
-                let frozen = chance.millis(LASTING_MS.0, LASTING_MS.1);
-                coming.push((over, Fault::FreezeServer(next, frozen)));
-                coming.push((at + (over - at) / 2, Fault::Evict(site)));
+                let frozen = rng.millis_between(FAULT_DURATION_MS.0, FAULT_DURATION_MS.1);
+                pending.push((ends_at, Fault::FreezeServer(next, frozen)));
+                pending.push((at + (ends_at - at) / 2, Fault::Evict(site)));
             }
-            coming.push((over, Fault::Restore { first, count }));
+            pending.push((ends_at, Fault::Restore { first, count }));
         }
-        _ if chance.per_mille(150) => coming.push((at, Fault::Evict(site))),
+        _ if rng.chance_per_mille(150) => pending.push((at, Fault::Evict(site))),
         _ => {
-            let replace = chance.per_mille(300);
-            coming.push((at, Fault::Rekey { replace }));
+            let replace = rng.chance_per_mille(300);
+            pending.push((at, Fault::Rekey { replace }));
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Realistic bugs that can be injected to verify that the simulation detects them.
 
-use super::audit::Rule;
+use super::audit::Invariant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "verbatim")]
-pub enum Plant {
+pub enum InjectedBug {
     /// A member resumes from a VM or container snapshot and reuses its packet counters.
     RestoredMember,
     /// Two members are given the same Sender-ID.
@@ -31,20 +31,20 @@ pub enum Plant {
     RepeatedMessageId,
 }
 
-impl Plant {
+impl InjectedBug {
     /// Returns the invariants that are expected to detect this bug.
-    pub fn found_by(self) -> &'static [Rule] {
+    pub fn detected_by(self) -> &'static [Invariant] {
         match self {
-            Self::RestoredMember => &[Rule::NonceOnce],
-            Self::SharedSenderId => &[Rule::SenderIdOnce],
-            Self::WireBeforeCommit | Self::TwoPrimaries => &[Rule::CommitBeforeWire],
-            Self::RolledBackDisk => &[Rule::SenderIdOnce, Rule::MessageIdOnce],
-            Self::OpenMember | Self::WideDeny => &[Rule::NothingInClear],
-            Self::StoppedClock => &[Rule::KeyInItsTime],
-            Self::DeafMember => &[Rule::Converges],
-            Self::EvictedKeepsKeys => &[Rule::EvictedHoldsNothingNew],
-            Self::LosingMember => &[Rule::NothingLost, Rule::Converges],
-            Self::RepeatedMessageId => &[Rule::MessageIdOnce],
+            Self::RestoredMember => &[Invariant::NonceOnce],
+            Self::SharedSenderId => &[Invariant::SenderIdOnce],
+            Self::WireBeforeCommit | Self::TwoPrimaries => &[Invariant::CommitBeforeWire],
+            Self::RolledBackDisk => &[Invariant::SenderIdOnce, Invariant::MessageIdOnce],
+            Self::OpenMember | Self::WideDeny => &[Invariant::NothingInClear],
+            Self::StoppedClock => &[Invariant::KeyInItsTime],
+            Self::DeafMember => &[Invariant::Converges],
+            Self::EvictedKeepsKeys => &[Invariant::EvictedHoldsNothingNew],
+            Self::LosingMember => &[Invariant::NothingLost, Invariant::Converges],
+            Self::RepeatedMessageId => &[Invariant::MessageIdOnce],
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use gikev2::Transmit;
 
-use super::Seen;
-use super::rng::Chance;
+use super::Coverage;
+use super::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Host {
@@ -17,91 +17,94 @@ pub(super) enum Host {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Load {
-    Message(Transmit),
+pub(super) enum Payload {
+    Ike(Transmit),
     /// An ESP packet between two sites.
-    Packet {
+    Esp {
         /// Traffic class of the outer header.
         class: u8,
-        octets: Vec<u8>,
+        bytes: Vec<u8>,
     },
 }
 
 /// A datagram in transit between two hosts.
 #[derive(Clone, Debug)]
-pub(super) struct Flight {
+pub(super) struct InFlightPacket {
     pub(super) from: Host,
     pub(super) to: Host,
-    pub(super) load: Load,
+    pub(super) payload: Payload,
 }
 
 /// The network's loss, duplication and delay probabilities, in thousandths.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Weather {
-    pub(super) lost: u64,
-    pub(super) repeated: u64,
-    pub(super) late: u64,
+pub(super) struct NetworkFaults {
+    pub(super) loss_per_mille: u64,
+    pub(super) duplicate_per_mille: u64,
+    pub(super) delay_per_mille: u64,
     /// The maximum extra latency of a delayed datagram.
-    pub(super) delay: Duration,
+    pub(super) max_delay: Duration,
 }
 
 #[derive(Default)]
 pub(super) struct Network {
-    pub(super) weather: Weather,
-    flights: BTreeMap<(Instant, u64), Flight>,
+    pub(super) faults: NetworkFaults,
+    in_flight: BTreeMap<(Instant, u64), InFlightPacket>,
     serial: u64,
     /// The hosts on one side of a network partition. Empty if there is no partition.
-    pub(super) apart: BTreeSet<Host>,
+    pub(super) partitioned: BTreeSet<Host>,
     /// The `(from, to)` host pairs whose traffic is dropped.
-    pub(super) cut: BTreeSet<(Host, Host)>,
+    pub(super) blocked_links: BTreeSet<(Host, Host)>,
 }
 
 impl Network {
     /// Returns whether `from` can reach `to`.
-    pub(super) fn carries(&self, from: Host, to: Host) -> bool {
-        self.apart.contains(&from) == self.apart.contains(&to) && !self.cut.contains(&(from, to))
+    pub(super) fn is_reachable(&self, from: Host, to: Host) -> bool {
+        self.partitioned.contains(&from) == self.partitioned.contains(&to)
+            && !self.blocked_links.contains(&(from, to))
     }
 
     pub(super) fn send(
         &mut self,
         now: Instant,
-        flight: Flight,
-        chance: &mut Chance,
-        seen: &mut Seen,
+        packet: InFlightPacket,
+        rng: &mut Rng,
+        coverage: &mut Coverage,
     ) {
-        seen.datagrams += 1;
-        if !self.carries(flight.from, flight.to) || chance.per_mille(self.weather.lost) {
-            seen.lost += 1;
+        coverage.datagrams += 1;
+        if !self.is_reachable(packet.from, packet.to)
+            || rng.chance_per_mille(self.faults.loss_per_mille)
+        {
+            coverage.lost += 1;
             return;
         }
-        let copies = if chance.per_mille(self.weather.repeated) {
-            seen.repeated += 1;
+        let copies = if rng.chance_per_mille(self.faults.duplicate_per_mille) {
+            coverage.duplicated += 1;
             2
         } else {
             1
         };
         for _ in 0..copies {
-            let mut delay = chance.millis(1, 5);
-            if chance.per_mille(self.weather.late) {
-                delay += chance.between(Duration::ZERO, self.weather.delay);
+            let mut delay = rng.millis_between(1, 5);
+            if rng.chance_per_mille(self.faults.delay_per_mille) {
+                delay += rng.duration_between(Duration::ZERO, self.faults.max_delay);
             }
             self.serial += 1;
-            self.flights
-                .insert((now + delay, self.serial), flight.clone());
+            self.in_flight
+                .insert((now + delay, self.serial), packet.clone());
         }
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.flights.keys().next().map(|(due, _)| *due)
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.in_flight.keys().next().map(|(due, _)| *due)
     }
 
     /// Returns the next datagram that has arrived by `now`. Drops datagrams whose link is down when
     /// they arrive.
-    pub(super) fn arrival(&mut self, now: Instant) -> Option<Flight> {
-        while let Some(entry) = self.flights.first_entry().filter(|it| it.key().0 <= now) {
-            let flight = entry.remove();
-            if self.carries(flight.from, flight.to) {
-                return Some(flight);
+    pub(super) fn pop_arrived(&mut self, now: Instant) -> Option<InFlightPacket> {
+        while let Some(entry) = self.in_flight.first_entry().filter(|it| it.key().0 <= now) {
+            let packet = entry.remove();
+            if self.is_reachable(packet.from, packet.to) {
+                return Some(packet);
             }
         }
         None

@@ -8,12 +8,12 @@ use crds::policy::{
     RegistrationPolicy, RekeyPolicy, Rule, SecurityAssociationPolicy, SignatureAlgorithm,
 };
 
-use super::rng::Chance;
+use super::rng::Rng;
 
 /// The ID of the simulated group.
 pub(super) const GROUP_ID: u32 = 1234;
 /// The name of the simulated group.
-pub(super) const GROUP: &str = "simulated";
+pub(super) const GROUP_NAME: &str = "simulated";
 /// The destination port of encrypted application traffic.
 pub(super) const PROTECTED_PORT: u16 = 5001;
 /// The DNS port, which an explicit deny rule exempts from encryption.
@@ -21,17 +21,17 @@ pub(super) const DENIED_PORT: u16 = 53;
 
 /// Generates a randomized group policy. Rekeys are signed with Ed25519, because RSA signing would
 /// cost as much as the rest of the simulation.
-pub(super) fn policy(chance: &mut Chance) -> GroupPolicy {
-    let anti_replay = match chance.below(3) {
+pub(super) fn random_policy(rng: &mut Rng) -> GroupPolicy {
+    let anti_replay = match rng.below(3) {
         0 => AntiReplay::TimeBased { window_ms: 5_000 },
         _ => AntiReplay::Counter,
     };
-    let prestaged = if chance.per_mille(800) { 1 } else { 2 };
+    let prestaged = if rng.chance_per_mille(800) { 1 } else { 2 };
     GroupPolicy {
-        name: GROUP.to_owned(),
+        name: GROUP_NAME.to_owned(),
         group_id: GROUP_ID,
         direction: Direction::Both,
-        sender_id_bits: if chance.per_mille(300) { 8 } else { 24 },
+        sender_id_bits: if rng.chance_per_mille(300) { 8 } else { 24 },
         prestaged_keys: prestaged,
         activation_delay_ms: 2_000,
         deactivation_delay_ms: 6_000,
@@ -60,8 +60,8 @@ pub(super) fn policy(chance: &mut Chance) -> GroupPolicy {
 }
 
 /// Generates a policy that encrypts everything except DNS and has production-scale key lifetimes.
-pub(super) fn everything(chance: &mut Chance) -> GroupPolicy {
-    let mut policy = policy(chance);
+pub(super) fn encrypt_all_policy(rng: &mut Rng) -> GroupPolicy {
+    let mut policy = random_policy(rng);
     policy.sender_id_bits = 24;
     policy.rekey.kek_lifetime_seconds = 6 * 3_600;
     policy.rekey.lead_time_seconds = 120;
@@ -83,9 +83,9 @@ fn rules(network: &str) -> Vec<Rule> {
         source_ports: Vec::new(),
         destination_ports: ports,
     };
-    let names = vec![(DENIED_PORT, DENIED_PORT)];
+    let dns_ports = vec![(DENIED_PORT, DENIED_PORT)];
     vec![
-        rule("names", Action::Deny, Some(UDP), names),
+        rule("names", Action::Deny, Some(UDP), dns_ports),
         rule("all", Action::Permit, None, Vec::new()),
     ]
 }
@@ -95,20 +95,20 @@ const UDP: u8 = 17;
 
 /// Returns whether the first rule that matches `packet` is an explicit deny. The packet must be
 /// IPv4, without options and with ports.
-pub(super) fn denies(policy: &GroupPolicy, packet: &[u8]) -> bool {
-    let four = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
+pub(super) fn matches_deny_rule(policy: &GroupPolicy, packet: &[u8]) -> bool {
+    let ipv4_at = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
     let port = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
     let (Some(0x45), Some(&protocol)) = (packet.first().copied(), packet.get(9)) else {
         return false;
     };
     let (Some(source), Some(destination), Some(from), Some(to)) =
-        (four(12), four(16), port(20), port(22))
+        (ipv4_at(12), ipv4_at(16), port(20), port(22))
     else {
         return false;
     };
     let within = |ports: &[(u16, u16)], port: u16| {
-        let holds = |(first, last): &(u16, u16)| (*first..=*last).contains(&port);
-        ports.is_empty() || ports.iter().any(holds)
+        let contains_port = |(first, last): &(u16, u16)| (*first..=*last).contains(&port);
+        ports.is_empty() || ports.iter().any(contains_port)
     };
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);

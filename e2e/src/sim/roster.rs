@@ -13,20 +13,20 @@ use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{LEARNED_TIMEOUT, Output, Relay, Replica};
 use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 
-use super::rng::Chance;
+use super::rng::Rng;
 
 const GROUP: &str = "shop/wan";
 const NAMESPACE: &str = "shop";
 const NODES: usize = 2;
-const STEP: Duration = Duration::from_millis(50);
+const STEP_DURATION: Duration = Duration::from_millis(50);
 /// The numbers of steps with faults (60 s) and without (45 s). Recovery must cover a stall of up to
 /// 20 s, plus the 15 s for which an address is retained after a snapshot.
 const FAULTY_STEPS: usize = 1200;
-const QUIET_STEPS: usize = 900;
+const RECOVERY_STEPS: usize = 900;
 
 /// A bug that can be injected to verify that the roster simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Defect {
+pub enum RosterBug {
     /// Pods start on their first roster snapshot, without waiting to be admitted.
     NoBarrier,
     /// All hello packets are dropped.
@@ -48,17 +48,17 @@ struct Pod {
     /// The index of the relay on the pod's node, or `None` for a pod with a sidecar.
     relay: Option<usize>,
     /// The time at which the pod's IP address appears in the operator's watch.
-    reported: Instant,
+    address_visible_at: Instant,
     stream: Stream,
     has_joined: bool,
     replica: Replica,
     learned: BTreeMap<IpAddr, Instant>,
 }
 
-struct World {
+struct RosterSimulation {
     now: Instant,
-    chance: Chance,
-    defect: Option<Defect>,
+    rng: Rng,
+    bug: Option<RosterBug>,
     last_id: u64,
     topic: Topic,
     relays: Vec<(Relay, Stream)>,
@@ -68,38 +68,38 @@ struct World {
 
 /// Runs the simulation for one seed. Returns the number of hello packets that were needed, or a
 /// description of the violation.
-pub fn run(seed: u64, defect: Option<Defect>) -> Result<usize, String> {
+pub fn run(seed: u64, bug: Option<RosterBug>) -> Result<usize, String> {
     let now = Instant::now();
-    let mut world = World {
+    let mut simulation = RosterSimulation {
         now,
-        chance: Chance::new(seed, 0),
-        defect,
+        rng: Rng::new(seed, 0),
+        bug,
         last_id: 0,
         topic: Topic::new(GROUP.to_owned(), now, now),
         relays: (0..NODES).map(|_| Default::default()).collect(),
         pods: Vec::new(),
         hellos: 0,
     };
-    (0..NODES).for_each(|node| world.connect_relay(node));
-    for step in 0..FAULTY_STEPS + QUIET_STEPS {
-        world.now += STEP;
+    (0..NODES).for_each(|node| simulation.connect_relay(node));
+    for step in 0..FAULTY_STEPS + RECOVERY_STEPS {
+        simulation.now += STEP_DURATION;
         if step < FAULTY_STEPS {
-            world.disturb();
+            simulation.inject_fault();
         }
-        world.run_operator();
-        world.run_relays();
-        world.run_members();
-        world
+        simulation.run_operator();
+        simulation.run_relays();
+        simulation.run_members();
+        simulation
             .check()
-            .map_err(|rule| format!("seed {seed}, step {step}: {rule}"))?;
+            .map_err(|violation| format!("seed {seed}, step {step}: {violation}"))?;
     }
-    let all: BTreeSet<IpAddr> = world.pods.iter().map(|it| it.address).collect();
-    for pod in &world.pods {
+    let all: BTreeSet<IpAddr> = simulation.pods.iter().map(|it| it.address).collect();
+    for pod in &simulation.pods {
         if !pod.replica.is_confirmed() || pod.replica.members().collect::<BTreeSet<_>>() != all {
             return Err(format!("seed {seed}: {} has not recovered", pod.address));
         }
     }
-    Ok(world.hellos)
+    Ok(simulation.hellos)
 }
 
 impl Stream {
@@ -129,7 +129,7 @@ impl Stream {
     }
 }
 
-impl World {
+impl RosterSimulation {
     fn connect_relay(&mut self, node: usize) {
         let (relay, stream) = &mut self.relays[node];
         self.topic.unsubscribe(stream.id);
@@ -167,7 +167,7 @@ impl World {
     }
 
     fn start_pod(&mut self) {
-        let (node, number) = (self.chance.below(NODES), self.last_id.to_be_bytes());
+        let (node, number) = (self.rng.below(NODES), self.last_id.to_be_bytes());
         self.pods.push(Pod {
             listed: RosterPod {
                 uid: self.last_id.to_string(),
@@ -177,8 +177,8 @@ impl World {
                 ..RosterPod::default()
             },
             address: [10, 0, number[6], number[7]].into(),
-            relay: self.chance.per_mille(600).then_some(node),
-            reported: self.now + self.chance.millis(0, 2500),
+            relay: self.rng.chance_per_mille(600).then_some(node),
+            address_visible_at: self.now + self.rng.millis_between(0, 2500),
             stream: Stream::default(),
             has_joined: false,
             replica: Replica::default(),
@@ -187,13 +187,13 @@ impl World {
         self.connect_pod(self.pods.len() - 1);
     }
 
-    fn disturb(&mut self) {
-        if self.pods.len() < 3 || (self.pods.len() < 10 && self.chance.per_mille(60)) {
+    fn inject_fault(&mut self) {
+        if self.pods.len() < 3 || (self.pods.len() < 10 && self.rng.chance_per_mille(60)) {
             return self.start_pod();
         }
-        let (pod, node) = (self.chance.below(self.pods.len()), self.chance.below(NODES));
-        let until = Some(self.now + self.chance.millis(100, 20_000));
-        match self.chance.below(500) {
+        let (pod, node) = (self.rng.below(self.pods.len()), self.rng.below(NODES));
+        let until = Some(self.now + self.rng.millis_between(100, 20_000));
+        match self.rng.below(500) {
             0..15 => {
                 self.disconnect_pod(pod);
                 self.pods.remove(pod);
@@ -217,7 +217,7 @@ impl World {
 
     fn run_operator(&mut self) {
         let listed = self.pods.iter().map(|pod| RosterPod {
-            addresses: (pod.reported <= self.now)
+            addresses: (pod.address_visible_at <= self.now)
                 .then_some(pod.address)
                 .into_iter()
                 .collect(),
@@ -226,7 +226,7 @@ impl World {
         let pods: Vec<RosterPod> = listed.collect();
         let content: Vec<_> = pods.iter().map(|it| (&it.uid, &it.addresses)).collect();
         let namespace = Namespace {
-            revision: Some(operator_core::fingerprint::number(&content)),
+            revision: Some(operator_core::fingerprint::hash_u64(&content)),
             pods,
             services: Vec::new(),
         };
@@ -303,7 +303,7 @@ impl World {
                     .map(|to| (pod.address, to)),
             );
         }
-        hellos.retain(|_| self.defect != Some(Defect::NoHellos));
+        hellos.retain(|_| self.bug != Some(RosterBug::NoHellos));
         for (from, to) in hellos {
             if let Some(pod) = self.pods.iter_mut().find(|it| it.address == to) {
                 self.hellos += usize::from(!pod.replica.contains(from));
@@ -314,12 +314,12 @@ impl World {
 
     /// Checks that no running pod would send unencrypted packets to another running pod.
     fn check(&self) -> Result<(), String> {
-        let runs = |pod: &&Pod| match self.defect {
-            Some(Defect::NoBarrier) => pod.replica.items().is_some(),
+        let is_running = |pod: &&Pod| match self.bug {
+            Some(RosterBug::NoBarrier) => pod.replica.items().is_some(),
             _ => pod.replica.is_admitted(),
         };
-        for from in self.pods.iter().filter(runs) {
-            for to in self.pods.iter().filter(runs) {
+        for from in self.pods.iter().filter(is_running) {
+            for to in self.pods.iter().filter(is_running) {
                 let is_learned = from
                     .learned
                     .get(&to.address)

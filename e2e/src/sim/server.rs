@@ -13,18 +13,18 @@ use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{Config, Eviction, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::Command;
-use runtime::suspension::Clocks;
+use runtime::suspension::ClockSnapshot;
 
-use super::consensus::Standing;
-use super::policy::GROUP;
+use super::consensus::VoterState;
+use super::policy::GROUP_NAME;
 
 /// The wall-clock time at which the simulation starts: 2026-07-01 00:00 UTC.
-const UNIX_MS: u64 = 1_782_864_000_000;
+const START_UNIX_MS: u64 = 1_782_864_000_000;
 
 /// A pre-shared key that authenticates any identity. Authorization is left to the group policy.
-struct AnyMember(Secret);
+struct WildcardPsk(Secret);
 
-impl PreSharedKeys for AnyMember {
+impl PreSharedKeys for WildcardPsk {
     fn key(&self, _: &Identification) -> Option<&Secret> {
         Some(&self.0)
     }
@@ -60,12 +60,12 @@ pub(super) struct Server {
     /// The last Raft term reported to the key server.
     term: u64,
     /// The offset by which the host's wall clock is ahead, in milliseconds.
-    pub(super) clock_ahead: u64,
+    pub(super) clock_offset_ms: u64,
     /// The start and duration of each suspension of the host. Its clocks do not advance while it is
     /// suspended.
-    pauses: Vec<(Instant, Duration)>,
+    suspensions: Vec<(Instant, Duration)>,
     /// The clock readings from the last suspension check.
-    clocks: Option<Clocks>,
+    clocks: Option<ClockSnapshot>,
     start: Instant,
 }
 
@@ -73,14 +73,14 @@ impl Server {
     pub(super) fn new(number: usize, start: Instant, entropy: &mut dyn Entropy) -> Self {
         Self {
             number,
-            core: key_server(number, State::new(), start, UNIX_MS, entropy),
+            core: key_server(number, State::new(), start, START_UNIX_MS, entropy),
             up: true,
             frozen_until: None,
             applied: 0,
             disk: Disk::default(),
             term: 0,
-            clock_ahead: 0,
-            pauses: Vec::new(),
+            clock_offset_ms: 0,
+            suspensions: Vec::new(),
             clocks: None,
             start,
         }
@@ -88,89 +88,96 @@ impl Server {
 
     /// Suspends the host and its clocks for `duration`. If `corrected` is set, the wall clock is
     /// corrected on resume.
-    pub(super) fn stand_still(&mut self, now: Instant, time: Duration, corrected: bool) {
-        if !self.acts(now) {
+    pub(super) fn suspend(&mut self, now: Instant, duration: Duration, corrected: bool) {
+        if !self.is_running(now) {
             return;
         }
-        self.frozen_until = Some(now + time);
-        self.pauses.push((now, time));
+        self.frozen_until = Some(now + duration);
+        self.suspensions.push((now, duration));
         if corrected {
-            self.clock_ahead += u64::try_from(time.as_millis()).unwrap_or(0);
+            self.clock_offset_ms += u64::try_from(duration.as_millis()).unwrap_or(0);
         }
     }
 
     /// Ends any suspension or freeze immediately.
-    pub(super) fn go_on(&mut self, now: Instant) {
+    pub(super) fn resume(&mut self, now: Instant) {
         self.frozen_until = None;
-        if let Some((from, time)) = self.pauses.last_mut() {
-            *time = now.saturating_duration_since(*from).min(*time);
+        if let Some((from, duration)) = self.suspensions.last_mut() {
+            *duration = now.saturating_duration_since(*from).min(*duration);
         }
     }
 
     /// Returns the host's monotonic clock reading at simulation time `now`. All times passed to or
     /// from the key server use this clock.
-    pub(super) fn shows(&self, now: Instant) -> Instant {
-        let stood = |(from, time): &(Instant, Duration)| {
+    pub(super) fn local_time(&self, now: Instant) -> Instant {
+        let suspended = |(from, time): &(Instant, Duration)| {
             let since = now.saturating_duration_since(*from);
             since.min(*time)
         };
-        now - self.pauses.iter().map(stood).sum::<Duration>()
+        now - self.suspensions.iter().map(suspended).sum::<Duration>()
     }
 
     /// Returns the simulation time of the key server's next wake-up, assuming no further
     /// suspension.
-    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        if !self.acts(now) {
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        if !self.is_running(now) {
             return self.frozen_until.filter(|_| self.up);
         }
-        let (due, _) = self.core.poll_timeout(self.shows(now))?;
-        Some(due + (now - self.shows(now)))
+        let (due, _) = self.core.poll_timeout(self.local_time(now))?;
+        Some(due + (now - self.local_time(now)))
     }
 
     /// Returns the host's wall-clock time in Unix milliseconds.
     pub(super) fn unix_ms(&self, now: Instant) -> u64 {
-        UNIX_MS + self.clock_ahead + self.runs_for(now).as_millis() as u64
+        START_UNIX_MS + self.clock_offset_ms + self.uptime(now).as_millis() as u64
     }
 
     /// Compares the host's clocks with their last readings and reports any detected suspension to
     /// the key server.
-    pub(super) fn look_at_clocks(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let runs_for = self.runs_for(now);
-        let clocks = Clocks {
-            monotonic: self.shows(now),
+    pub(super) fn check_for_suspension(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let uptime = self.uptime(now);
+        let clocks = ClockSnapshot {
+            monotonic: self.local_time(now),
             wall: Duration::from_millis(self.unix_ms(now)),
-            boot: runs_for,
+            boot: uptime,
         };
-        let stood = clocks.stood_since(&self.clocks.unwrap_or(clocks));
+        let suspended = clocks.suspended_since(&self.clocks.unwrap_or(clocks));
         self.clocks = Some(clocks);
         self.core
-            .handle_standstill(clocks.monotonic, stood, entropy);
+            .handle_suspension(clocks.monotonic, suspended, entropy);
     }
 
-    fn runs_for(&self, now: Instant) -> Duration {
-        self.shows(now).saturating_duration_since(self.start)
+    fn uptime(&self, now: Instant) -> Duration {
+        self.local_time(now).saturating_duration_since(self.start)
     }
 
     /// Returns the group's status as reported by this key server.
     pub(super) fn group_status(&self, now: Instant) -> Option<GroupStatus> {
-        self.core.group_status(self.shows(now), GROUP)
+        self.core.group_status(self.local_time(now), GROUP_NAME)
     }
 
     /// Returns whether the key server is up and not frozen.
-    pub(super) fn acts(&self, now: Instant) -> bool {
+    pub(super) fn is_running(&self, now: Instant) -> bool {
         self.up && self.frozen_until.is_none_or(|until| until <= now)
     }
 
     /// Notifies the key server of its Raft role and term.
-    pub(super) fn tell(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
+    pub(super) fn set_role(
+        &mut self,
+        now: Instant,
+        role: Role,
+        term: u64,
+        entropy: &mut dyn Entropy,
+    ) {
         self.term = term;
-        self.core.handle_role(self.shows(now), role, term, entropy);
+        self.core
+            .handle_role(self.local_time(now), role, term, entropy);
     }
 
-    pub(super) fn standing(&self) -> Standing {
-        Standing {
+    pub(super) fn voter_state(&self) -> VoterState {
+        VoterState {
             current: self.core.is_current(),
-            primary_in: (*self.core.role() == Role::Primary).then_some(self.term),
+            primary_term: (*self.core.role() == Role::Primary).then_some(self.term),
             accepts_commands: self.core.accepts_commands(),
             applied: self.applied,
         }
@@ -185,7 +192,7 @@ impl Server {
     ) -> Outcome {
         self.applied += 1;
         let index = u64::try_from(self.applied).unwrap_or(u64::MAX);
-        let now = self.shows(now);
+        let now = self.local_time(now);
         let outcome = self.core.handle_committed(now, index, command, entropy);
         if !self.core.is_restoring_evictions() {
             self.disk.evictions.clear();
@@ -193,22 +200,22 @@ impl Server {
         outcome
     }
 
-    pub(super) fn save(&mut self) {
-        if let Ok(octets) = self.core.snapshot() {
-            self.disk.snapshot = (self.applied, octets);
+    pub(super) fn save_snapshot(&mut self) {
+        if let Ok(bytes) = self.core.snapshot() {
+            self.disk.snapshot = (self.applied, bytes);
         }
     }
 
     /// Restarts the key server from its last snapshot. Later log entries will be applied again.
     pub(super) fn restart(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.go_on(now);
-        let (applied, octets) = &self.disk.snapshot;
-        let state = match octets.as_slice() {
+        self.resume(now);
+        let (applied, bytes) = &self.disk.snapshot;
+        let state = match bytes.as_slice() {
             [] => State::new(),
-            octets => State::decode(octets).expect("a snapshot can be read"),
+            bytes => State::decode(bytes).expect("a snapshot can be read"),
         };
         self.applied = *applied;
-        let (now, unix_ms) = (self.shows(now), self.unix_ms(now));
+        let (now, unix_ms) = (self.local_time(now), self.unix_ms(now));
         self.core = key_server(self.number, state, now, unix_ms, entropy);
         self.core.restore_evictions(self.disk.evictions.clone());
         self.clocks = None;
@@ -224,7 +231,7 @@ impl Server {
     }
 
     /// Converts log time `time` to simulation time, taking the last applied command to be at `now`.
-    pub(super) fn instant_of(&self, now: Instant, time: LogTime) -> Instant {
+    pub(super) fn log_time_to_instant(&self, now: Instant, time: LogTime) -> Instant {
         now + Duration::from_millis(time.millis_since(self.core.state().time()))
     }
 }
@@ -238,13 +245,13 @@ fn key_server(
 ) -> KeyServer {
     let identity = Identification::fqdn(&format!("ks-{number}.keyserver.getvpn"));
     let mut responder = gikev2::responder::Config::new(identity);
-    responder.pre_shared_keys = Some(Box::new(AnyMember(shared_key())));
+    responder.pre_shared_keys = Some(Box::new(WildcardPsk(shared_key())));
     let config = Config {
         name: format!("ks-{number}"),
         addresses: vec![address(number).ip()],
         port: 848,
         fragment_size: 1_200,
-        ends_with_certificate: true,
+        enforce_certificate_expiry: true,
         responder,
     };
     KeyServer::new(config, state, now, unix_ms, entropy)
@@ -252,11 +259,11 @@ fn key_server(
 
 /// Generates an Ed25519 private key in PKCS#8 DER format (RFC 8410 §7).
 pub(super) fn ed25519_key(entropy: &mut dyn Entropy) -> SecretBytes {
-    const HEAD: [u8; 16] = [
+    const PKCS8_PREFIX: [u8; 16] = [
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04,
         0x20,
     ];
     let mut seed = [0; 32];
     entropy.fill(&mut seed);
-    SecretBytes::new([HEAD.as_slice(), &seed].concat())
+    SecretBytes::new([PKCS8_PREFIX.as_slice(), &seed].concat())
 }

@@ -19,10 +19,11 @@ use gm_core::ip::virtio::VirtioHeader;
 use gm_core::member::traffic_plan::Treatment;
 use gm_core::member::{GroupMember, GroupSettings, Timing, TrafficPlan};
 use gm_core::sad::{
-    Carrier, Inbound, Installed, Outbound, Outcome, Outer, Queues, Registry, Route, Sent,
+    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Queues,
+    Route, SendOutcome,
 };
 use gm_core::spd::Selector;
-use gm_sidecar::datapath::Provider;
+use gm_sidecar::datapath::CipherProvider;
 
 use super::clock::Clock;
 use super::policy::GROUP_ID;
@@ -31,7 +32,7 @@ use super::server;
 /// MTU of every link.
 const LINK_MTU: u16 = 1500;
 /// The number of per-sender replay windows that a member keeps.
-const SENDERS: usize = 256;
+const MAX_REPLAY_WINDOWS: usize = 256;
 
 /// Returns the IP address and IKE port of a site's member.
 pub(super) fn address(site: usize) -> SocketAddr {
@@ -39,7 +40,7 @@ pub(super) fn address(site: usize) -> SocketAddr {
 }
 
 /// Returns the index in `0..sites` of the site with address `ip`.
-pub(super) fn at(ip: IpAddr, sites: usize) -> Option<usize> {
+pub(super) fn find_by_ip(ip: IpAddr, sites: usize) -> Option<usize> {
     (0..sites).find(|site| address(*site).ip() == ip)
 }
 
@@ -50,12 +51,12 @@ pub(super) fn name(site: usize) -> String {
 
 /// The result of passing an application packet through the firewall and the packet path.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Transmission {
     /// The packet was encrypted into these ESP packets, each paired with its traffic class.
     Sealed(Vec<(u8, Vec<u8>)>),
     /// The packet is sent unencrypted.
-    Clear(Vec<u8>),
-    HeldBack,
+    Plaintext(Vec<u8>),
+    Dropped,
 }
 
 /// A simulated host that runs a member.
@@ -63,7 +64,7 @@ pub(super) struct Site {
     number: usize,
     servers: usize,
     /// The number of times the member process has restarted.
-    pub(super) life: u32,
+    pub(super) incarnation: u32,
     pub(super) member: GroupMember,
     /// The host's local clock. All times passed to or from the member and its packet path use this
     /// clock.
@@ -72,30 +73,30 @@ pub(super) struct Site {
     /// If set, the packet path's clock is stuck at this time and no new keys are installed.
     pub(super) stuck_at: Option<Instant>,
     /// Whether the member is cut off from the control plane.
-    pub(super) deaf: bool,
+    pub(super) control_plane_blocked: bool,
     /// The SPI, source and destination of the last received ESP packet with an unknown SPI.
-    pub(super) unknown: Option<(gm_core::esp::Spi, IpAddr, IpAddr)>,
+    pub(super) unknown_spi: Option<(gm_core::esp::Spi, IpAddr, IpAddr)>,
     /// The number of packets rejected by time-based anti-replay, and the number accepted.
-    pub(super) arrived: (u64, u64),
+    pub(super) inbound_counts: (u64, u64),
     plan: TrafficPlan,
-    installed: Installed,
-    registry: Registry,
+    installed: InstalledPlane,
+    registry: CounterRegistry,
     outbound: Outbound,
     inbound: Inbound,
     generation: u64,
-    provider: Provider,
+    provider: CipherProvider,
 }
 
 /// A carrier that collects the packets sent by the packet path.
 #[derive(Default)]
-struct Collected(Vec<(u8, Vec<u8>)>);
+struct PacketCollector(Vec<(u8, Vec<u8>)>);
 
-impl Carrier for Collected {
-    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> Sent {
+impl PacketSink for PacketCollector {
+    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> SendOutcome {
         let packets = burst.chunks(segment.max(1));
         self.0
             .extend(packets.map(|packet| (route.traffic_class, packet.to_vec())));
-        Sent::Yes
+        SendOutcome::Sent
     }
 
     fn reply(&mut self, _: &[u8]) {}
@@ -106,48 +107,51 @@ impl Site {
         Self {
             number,
             servers,
-            life: 0,
+            incarnation: 0,
             member: member(number, servers, mode, now),
             clock: Clock::new(now),
             frozen_until: None,
             stuck_at: None,
-            deaf: false,
-            unknown: None,
-            arrived: (0, 0),
+            control_plane_blocked: false,
+            unknown_spi: None,
+            inbound_counts: (0, 0),
             plan: TrafficPlan::before_registration(mode == FailureMode::FailClosed, Vec::new()),
-            installed: Installed::empty(LINK_MTU),
-            registry: Registry::default(),
+            installed: InstalledPlane::empty(LINK_MTU),
+            registry: CounterRegistry::default(),
             outbound: Outbound::new(Arc::default(), 1),
-            inbound: Inbound::new(SENDERS),
+            inbound: Inbound::new(MAX_REPLAY_WINDOWS),
             generation: 0,
-            provider: Provider::choose(),
+            provider: CipherProvider::select_fastest(),
         }
     }
 
     /// Restarts the member process, which loses all its state.
     pub(super) fn restart(&mut self, mode: FailureMode, now: Instant) {
-        let (life, clock) = (self.life + 1, self.clock);
-        *self = Self::new(self.number, self.servers, mode, clock.shows(now));
-        (self.life, self.clock) = (life, clock);
+        let (incarnation, clock) = (self.incarnation + 1, self.clock);
+        *self = Self::new(self.number, self.servers, mode, clock.local_time(now));
+        (self.incarnation, self.clock) = (incarnation, clock);
     }
 
     /// Returns whether the member is running rather than frozen.
-    pub(super) fn acts(&self, now: Instant) -> bool {
+    pub(super) fn is_running(&self, now: Instant) -> bool {
         self.frozen_until.is_none_or(|until| until <= now)
     }
 
     /// Returns whether the member is running and receives control plane messages.
-    pub(super) fn hears(&self, now: Instant) -> bool {
-        self.acts(now) && !self.deaf
+    pub(super) fn is_control_plane_active(&self, now: Instant) -> bool {
+        self.is_running(now) && !self.control_plane_blocked
     }
 
     /// Returns the simulation time of the member's next wake-up.
-    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        if !self.acts(now) {
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        if !self.is_running(now) {
             return self.frozen_until;
         }
-        let (due, _) = self.member.poll_timeout().filter(|_| !self.deaf)?;
-        Some(self.clock.when(due))
+        let (due, _) = self
+            .member
+            .poll_timeout()
+            .filter(|_| !self.control_plane_blocked)?;
+        Some(self.clock.simulation_time(due))
     }
 
     /// Installs the state machine's current keys and traffic plan, and returns the new data plane.
@@ -164,7 +168,7 @@ impl Site {
             return;
         }
         self.generation += 1;
-        let installed = Installed::new(
+        let installed = InstalledPlane::new(
             plane,
             self.generation,
             LINK_MTU,
@@ -180,25 +184,25 @@ impl Site {
 
     /// Simulates resuming from a snapshot taken before any packet was sent, which resets the packet
     /// counters.
-    pub(super) fn restore_copy(&mut self) {
-        self.registry = Registry::default();
+    pub(super) fn restore_snapshot(&mut self) {
+        self.registry = CounterRegistry::default();
         let plane = self.member.data_plane();
         self.install_plane(&plane);
     }
 
     /// Returns the SPI that the member currently uses for sending.
     pub(super) fn sealing_spi(&self, now: Instant) -> Option<u32> {
-        let now = self.clock.shows(now);
+        let now = self.clock.local_time(now);
         let sealing = self
             .installed
             .associations()
             .iter()
-            .filter(|sa| !sa.senders.is_empty() && sa.seals_at(now));
+            .filter(|sa| !sa.senders.is_empty() && sa.can_seal_at(now));
         sealing.map(|sa| sa.spi.0).find(|spi| {
             let group = self.installed.by_spi(gm_core::esp::Spi(*spi)).first();
             group.is_some_and(|sa| {
                 self.installed
-                    .sealing(sa.group, sa.association, sa.family, now)
+                    .outbound_sa(sa.group, sa.association, sa.family, now)
                     .is_some_and(|newest| newest.spi == sa.spi)
             })
         })
@@ -211,31 +215,31 @@ impl Site {
 
     /// Returns the member's estimate of the group's pseudotime in milliseconds.
     pub(super) fn pseudotime(&self, now: Instant) -> Option<u64> {
-        self.installed.pseudotime(0, self.clock.shows(now))
+        self.installed.pseudotime(0, self.clock.local_time(now))
     }
 
     /// Sends an application packet with sequence number `number` to `port` at site `to`.
-    pub(super) fn send(&mut self, now: Instant, to: usize, port: u16, number: u64) -> Fate {
-        let packet = packet(self.number, to, port, number);
+    pub(super) fn send(&mut self, now: Instant, to: usize, port: u16, number: u64) -> Transmission {
+        let packet = build_packet(self.number, to, port, number);
         if self.plan.closed {
-            return Fate::HeldBack;
+            return Transmission::Dropped;
         }
         match treatment(&self.plan, &packet) {
             Some(Treatment::Protect { .. }) => {}
-            Some(Treatment::Clear) | None => return Fate::Clear(packet),
+            Some(Treatment::Plaintext) | None => return Transmission::Plaintext(packet),
         }
-        let mut read = VirtioHeader::PLAIN.write().to_vec();
-        read.extend_from_slice(&packet);
-        let mut collected = Collected::default();
-        let at = self.clock.shows(self.stuck_at.unwrap_or(now));
+        let mut frame = VirtioHeader::PLAIN.write().to_vec();
+        frame.extend_from_slice(&packet);
+        let mut collector = PacketCollector::default();
+        let at = self.clock.local_time(self.stuck_at.unwrap_or(now));
         let outcome = self
             .outbound
-            .handle(&self.installed, at, &mut read, &mut collected);
-        self.outbound.flush(at, &mut collected);
+            .handle(&self.installed, at, &mut frame, &mut collector);
+        self.outbound.flush(at, &mut collector);
         match outcome {
-            Outcome::Sealed(_) => Fate::Sealed(collected.0),
-            Outcome::Dropped(DropReason::PolicyClear) => Fate::Clear(packet),
-            Outcome::Dropped(_) | Outcome::Unheard => Fate::HeldBack,
+            Outcome::Sealed(_) => Transmission::Sealed(collector.0),
+            Outcome::Dropped(DropReason::PolicyPlaintext) => Transmission::Plaintext(packet),
+            Outcome::Dropped(_) | Outcome::Ignored => Transmission::Dropped,
         }
     }
 
@@ -246,29 +250,34 @@ impl Site {
         now: Instant,
         from: usize,
         class: u8,
-        mut octets: Vec<u8>,
+        mut bytes: Vec<u8>,
     ) -> Result<u64, DropReason> {
-        let outer = Outer {
+        let outer = OuterHeader {
             source: address(from).ip(),
             destination: address(self.number).ip(),
             traffic_class: class,
             encapsulation: Encapsulation::Udp,
         };
-        let place = self
+        let range = self
             .inbound
-            .handle(&self.installed, self.clock.shows(now), &outer, &mut octets)
-            .map_err(|refused| {
-                if let (DropReason::UnknownSpi, Some(spi)) = (refused.reason, refused.spi) {
-                    self.unknown = Some((spi, outer.source, outer.destination));
+            .handle(
+                &self.installed,
+                self.clock.local_time(now),
+                &outer,
+                &mut bytes,
+            )
+            .map_err(|rejection| {
+                if let (DropReason::UnknownSpi, Some(spi)) = (rejection.reason, rejection.spi) {
+                    self.unknown_spi = Some((spi, outer.source, outer.destination));
                 }
-                if refused.reason == DropReason::OutsideTimeWindow {
-                    self.arrived.0 += 1;
+                if rejection.reason == DropReason::OutsideTimeWindow {
+                    self.inbound_counts.0 += 1;
                 }
-                refused.reason
+                rejection.reason
             })?;
-        self.arrived.1 += 1;
-        let inner = octets.get(place).unwrap_or_default();
-        let number = inner.get(NUMBER_AT..).and_then(<[u8]>::first_chunk);
+        self.inbound_counts.1 += 1;
+        let inner = bytes.get(range).unwrap_or_default();
+        let number = inner.get(SEQUENCE_OFFSET..).and_then(<[u8]>::first_chunk);
         let number = number.ok_or(DropReason::InnerMalformed)?;
         Ok(u64::from_be_bytes(*number))
     }
@@ -293,7 +302,7 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
         direction: MemberDirection::Inherit,
         queues: Queues::ONE,
         timing: Timing {
-            retry_most: Duration::from_secs(15),
+            retry_max: Duration::from_secs(15),
             ..Timing::default()
         },
     };
@@ -316,10 +325,10 @@ fn treatment(plan: &TrafficPlan, packet: &[u8]) -> Option<Treatment> {
 }
 
 /// The offset of the sequence number in an inner packet, right after the IPv4 and UDP headers.
-const NUMBER_AT: usize = 28;
+const SEQUENCE_OFFSET: usize = 28;
 
 /// Builds an IPv4 UDP packet whose payload is the sequence number `number`.
-fn packet(from: usize, to: usize, port: u16, number: u64) -> Vec<u8> {
+fn build_packet(from: usize, to: usize, port: u16, number: u64) -> Vec<u8> {
     let mut packet = vec![0x45, 0, 0, 36, 0, 0, 0x40, 0, 64, 17, 0, 0];
     for end in [from, to] {
         if let IpAddr::V4(address) = address(end).ip() {

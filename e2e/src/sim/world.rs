@@ -20,100 +20,105 @@ use crds::admin::status::TrafficKeyState;
 use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminRequest, Role};
 
-use super::audit::{Audit, Broken, Rule, Violation};
-use super::consensus::{Consensus, Links};
-use super::faults::{Fault, Schedule};
-use super::injected_bug::Plant;
-use super::network::{Flight, Host, Load, Network, Weather};
-use super::policy::policy;
-use super::rng::Chance;
+use super::audit::{CheckFailure, Invariant, InvariantChecker, Violation};
+use super::consensus::{Connectivity, Consensus};
+use super::faults::{Fault, FaultSchedule};
+use super::injected_bug::InjectedBug;
+use super::network::{Host, InFlightPacket, Network, NetworkFaults, Payload};
+use super::policy::random_policy;
+use super::rng::Rng;
 use super::server::Server;
 use super::site::Site;
-use super::{Report, Seen};
+use super::{Coverage, Report};
 
 /// The time allowed for a group to get its first keys.
-const SETTING_UP: Duration = Duration::from_secs(20);
+const SETUP_DURATION: Duration = Duration::from_secs(20);
 /// The duration of the fault injection phase.
-const FAULTS: Duration = Duration::from_secs(110);
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(110);
 /// The time allowed for convergence after the last fault. It covers a member's maximum registration
 /// backoff, one key lifetime and the delivery of the next key.
-const HEALING: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time for which the group must lose no packets after converging. It exceeds one key lifetime.
-const QUIET: Duration = Duration::from_secs(40);
+const STEADY_STATE_DURATION: Duration = Duration::from_secs(40);
 /// The time allowed for a rekey to reach all members when there are no faults.
-const SETTLING: Duration = Duration::from_secs(5);
+const REKEY_DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default interval between a member's application packets.
-const TRAFFIC: Duration = Duration::from_millis(400);
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(400);
 /// The interval at which members check their packet counters and key servers check their clocks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time allowed for a packet to arrive when there are no faults.
-const ON_ITS_WAY: Duration = Duration::from_millis(500);
+const PACKET_DELIVERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum pseudotime skew in a converged group, in milliseconds.
-const APART_MS: u64 = 1_000;
+const MAX_PSEUDOTIME_SKEW_MS: u64 = 1_000;
 /// The time from the start of the simulation until an injected bug is activated.
-const PLANTED: Duration = Duration::from_secs(55);
+const BUG_ACTIVATION_DELAY: Duration = Duration::from_secs(55);
 
 /// A callback that receives the time and description of each simulation event.
-pub(super) type Listener = Box<dyn FnMut(Duration, &str)>;
+pub(super) type TraceListener = Box<dyn FnMut(Duration, &str)>;
 
 pub(super) struct World {
     seed: u64,
-    plant: Option<Plant>,
+    bug: Option<InjectedBug>,
     start: Instant,
     now: Instant,
-    chance: Chance,
-    entropy: Chance,
+    rng: Rng,
+    entropy: Rng,
     trace: [u8; 32],
     servers: Vec<Server>,
     consensus: Consensus,
     sites: Vec<Site>,
     network: Network,
-    schedule: Schedule,
+    schedule: FaultSchedule,
     backup: restore::Backup,
-    audit: Audit,
-    seen: Seen,
+    checker: InvariantChecker,
+    coverage: Coverage,
     /// The interval between a member's application packets.
-    pause: Duration,
+    traffic_interval: Duration,
     next_traffic: Instant,
-    next_look: Instant,
+    next_poll: Instant,
     packets: u64,
     /// The receiver and deadline of each packet that must still arrive, by sequence number.
-    awaited: BTreeMap<u64, (usize, Instant)>,
+    expected_packets: BTreeMap<u64, (usize, Instant)>,
     /// Whether a lost packet currently counts as a violation.
-    quiet: bool,
+    expect_no_loss: bool,
     /// The members whose eviction was requested. A request may be lost if the leader fails.
     evicted: BTreeSet<usize>,
     rekey_senders: BTreeMap<([u8; 16], [u8; 4]), usize>,
     known_commands: BTreeSet<[u8; 16]>,
-    planted: bool,
+    bug_activated: bool,
     /// The key server that an injected bug has turned into a second primary with its own log.
-    alone: Option<usize>,
+    split_brain_server: Option<usize>,
     last_plane: Option<DataPlane>,
-    pub(super) listener: Option<Listener>,
+    pub(super) listener: Option<TraceListener>,
 }
 
 impl World {
-    pub(super) fn new(seed: u64, plant: Option<Plant>) -> Self {
-        let mut chance = Chance::new(seed, 1);
-        let servers = match plant {
+    pub(super) fn new(seed: u64, bug: Option<InjectedBug>) -> Self {
+        let mut rng = Rng::new(seed, 1);
+        let servers = match bug {
             // These bugs need several key servers, so that one of them can be left with stale
             // state.
-            Some(Plant::TwoPrimaries | Plant::RepeatedMessageId | Plant::RolledBackDisk) => 3,
-            _ => [1, 2, 3, 3, 3, 5][chance.below(6)],
+            Some(
+                InjectedBug::TwoPrimaries
+                | InjectedBug::RepeatedMessageId
+                | InjectedBug::RolledBackDisk,
+            ) => 3,
+            _ => [1, 2, 3, 3, 3, 5][rng.below(6)],
         };
-        let sites = 3 + chance.below(3);
-        let mut world = Self::calm(seed, plant, servers, sites);
-        let from = world.start + SETTING_UP;
-        world.schedule = Schedule::new(&mut chance, from, from + FAULTS, servers, sites);
-        world.chance = chance;
+        let sites = 3 + rng.below(3);
+        let mut world = Self::without_faults(seed, bug, servers, sites);
+        let from = world.start + SETUP_DURATION;
+        world.schedule =
+            FaultSchedule::new(&mut rng, from, from + FAULT_PHASE_DURATION, servers, sites);
+        world.rng = rng;
         world
     }
 
     /// Creates a simulation with the given numbers of key servers and members and an empty fault
     /// schedule.
-    fn calm(seed: u64, plant: Option<Plant>, servers: usize, sites: usize) -> Self {
+    fn without_faults(seed: u64, bug: Option<InjectedBug>, servers: usize, sites: usize) -> Self {
         let start = Instant::now();
-        let mut entropy = Chance::new(seed, 2);
+        let mut entropy = Rng::new(seed, 2);
         Self {
             servers: (0..servers)
                 .map(|number| Server::new(number, start, &mut entropy))
@@ -123,29 +128,29 @@ impl World {
                 .collect(),
             consensus: Consensus::new(servers),
             network: Network::default(),
-            audit: Audit::default(),
-            seen: Seen::default(),
-            pause: TRAFFIC,
-            next_traffic: start + TRAFFIC,
-            next_look: start + LOOK,
+            checker: InvariantChecker::default(),
+            coverage: Coverage::default(),
+            traffic_interval: TRAFFIC_INTERVAL,
+            next_traffic: start + TRAFFIC_INTERVAL,
+            next_poll: start + POLL_INTERVAL,
             packets: 0,
-            awaited: BTreeMap::new(),
-            quiet: false,
+            expected_packets: BTreeMap::new(),
+            expect_no_loss: false,
             evicted: BTreeSet::new(),
             rekey_senders: BTreeMap::new(),
             known_commands: BTreeSet::new(),
-            planted: false,
-            alone: None,
+            bug_activated: false,
+            split_brain_server: None,
             last_plane: None,
             listener: None,
             trace: [0; 32],
-            schedule: Schedule::default(),
+            schedule: FaultSchedule::default(),
             backup: Vec::new(),
             seed,
-            plant,
+            bug,
             start,
             now: start,
-            chance: Chance::new(seed, 1),
+            rng: Rng::new(seed, 1),
             entropy,
         }
     }
@@ -153,66 +158,74 @@ impl World {
     /// Injects the scheduled faults, removes them, and checks that the group converges and loses no
     /// more packets.
     pub(super) fn run(self) -> Result<Report, Violation> {
-        self.play(Self::story)
+        self.run_scenario(Self::random_fault_scenario)
     }
 
-    fn play(mut self, story: fn(&mut Self) -> Result<(), Broken>) -> Result<Report, Violation> {
-        story(&mut self).map_err(|broken| self.violation(broken))?;
-        self.seen.elections = self.consensus.elections;
-        self.seen.unknown = self.consensus.unknown;
+    fn run_scenario(
+        mut self,
+        scenario: fn(&mut Self) -> Result<(), CheckFailure>,
+    ) -> Result<Report, Violation> {
+        scenario(&mut self).map_err(|failure| self.violation(failure))?;
+        self.coverage.elections = self.consensus.elections;
+        self.coverage.unacknowledged_commits = self.consensus.unacknowledged_commits;
         Ok(Report {
             trace: self.trace,
             simulated: self.now - self.start,
-            seen: self.seen,
+            coverage: self.coverage,
         })
     }
 
-    fn violation(&self, (rule, how): Broken) -> Violation {
+    fn violation(&self, (rule, details): CheckFailure) -> Violation {
         Violation {
             seed: self.seed,
             rule,
             at: self.now - self.start,
-            how,
+            how: details,
         }
     }
 
     /// Creates the group and runs the simulation while it gets its first keys.
-    fn set_up(&mut self, mut policy: GroupPolicy) -> Result<(), Broken> {
-        self.audit.policy = Some(policy.clone());
-        if self.plant == Some(Plant::WideDeny) {
+    fn set_up(&mut self, mut policy: GroupPolicy) -> Result<(), CheckFailure> {
+        self.checker.policy = Some(policy.clone());
+        if self.bug == Some(InjectedBug::WideDeny) {
             // Widen the deny rule, which is the first rule, by removing its port restriction.
             let rule = &mut policy.security_associations[0].rules[0];
             rule.destination_ports.clear();
         }
         let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
             let how = format!("the simulation's policy failed validation: {errors:?}");
-            (Rule::Converges, how)
+            (Invariant::Converges, how)
         })?;
-        let ready = self.start + SETTING_UP;
-        let mut given = false;
+        let ready = self.start + SETUP_DURATION;
+        let mut submitted = false;
         while self.now < ready {
-            given = given || self.ask(AdminRequest::PutGroup(Box::new(policy.clone())));
+            submitted = submitted
+                || self.send_admin_request(AdminRequest::PutGroup(Box::new(policy.clone())));
             self.run_until(self.now + Duration::from_millis(500))?;
         }
         Ok(())
     }
 
-    fn story(&mut self) -> Result<(), Broken> {
-        let policy = policy(&mut self.chance);
+    fn random_fault_scenario(&mut self) -> Result<(), CheckFailure> {
+        let policy = random_policy(&mut self.rng);
         self.set_up(policy)?;
-        self.run_until(self.start + SETTING_UP + FAULTS)?;
-        self.heal();
-        self.come_to_order(HEALING, Duration::from_secs(1))?;
-        self.stay_in_order()
+        self.run_until(self.start + SETUP_DURATION + FAULT_PHASE_DURATION)?;
+        self.clear_faults();
+        self.wait_for_convergence(RECOVERY_TIMEOUT, Duration::from_secs(1))?;
+        self.check_steady_state()
     }
 
     /// Runs the simulation until the group has converged, checking every `step`. Fails after
     /// `timeout`.
-    fn come_to_order(&mut self, within: Duration, step: Duration) -> Result<(), Broken> {
-        let limit = self.now + within;
-        while let Some(why) = self.disorder() {
-            if self.now >= limit {
-                return Err((Rule::Converges, why));
+    fn wait_for_convergence(
+        &mut self,
+        timeout: Duration,
+        step: Duration,
+    ) -> Result<(), CheckFailure> {
+        let deadline = self.now + timeout;
+        while let Some(reason) = self.convergence_problem() {
+            if self.now >= deadline {
+                return Err((Invariant::Converges, reason));
             }
             self.run_until(self.now + step)?;
         }
@@ -221,30 +234,30 @@ impl World {
 
     /// Checks that no packet is lost for more than one key lifetime, and that the group is still
     /// converged afterwards.
-    fn stay_in_order(&mut self) -> Result<(), Broken> {
-        self.quiet = true;
-        self.run_until(self.now + QUIET)?;
-        self.quiet = false;
-        self.run_until(self.now + 2 * ON_ITS_WAY)?;
+    fn check_steady_state(&mut self) -> Result<(), CheckFailure> {
+        self.expect_no_loss = true;
+        self.run_until(self.now + STEADY_STATE_DURATION)?;
+        self.expect_no_loss = false;
+        self.run_until(self.now + 2 * PACKET_DELIVERY_TIMEOUT)?;
         // Allow time for a rekey that may be in flight.
-        self.come_to_order(SETTLING, Duration::from_millis(500))
+        self.wait_for_convergence(REKEY_DELIVERY_TIMEOUT, Duration::from_millis(500))
     }
 
     /// Returns the Raft leader if it is running and has assumed the primary role.
     fn acting_leader(&self) -> Option<usize> {
         let leader = self.consensus.leader?;
         let server = &self.servers[leader];
-        (server.acts(self.now) && *server.core.role() == Role::Primary).then_some(leader)
+        (server.is_running(self.now) && *server.core.role() == Role::Primary).then_some(leader)
     }
 
-    fn heal(&mut self) {
-        self.network.weather = Weather::default();
-        self.network.apart.clear();
-        self.network.cut.clear();
+    fn clear_faults(&mut self) {
+        self.network.faults = NetworkFaults::default();
+        self.network.partitioned.clear();
+        self.network.blocked_links.clear();
         for number in 0..self.servers.len() {
-            self.servers[number].go_on(self.now);
+            self.servers[number].resume(self.now);
             if !self.servers[number].up {
-                self.fault(Fault::Restart(number));
+                self.inject_fault(Fault::Restart(number));
             }
         }
         for site in &mut self.sites {
@@ -254,55 +267,59 @@ impl World {
 
     /// Returns the reason why the group has not converged, if any. In a converged group, all
     /// members that are not evicted send with the same key.
-    fn disorder(&self) -> Option<String> {
+    fn convergence_problem(&self) -> Option<String> {
         let Some(leader) = self.acting_leader() else {
             return Some("there is no primary".to_owned());
         };
-        if let Some(site) = self.audit.lost_evictions.first() {
+        if let Some(site) = self.checker.lost_evictions.first() {
             return Some(format!("the eviction of site {site} is lost"));
         }
         let status = self.servers[leader].group_status(self.now);
         // Compare members with the primary's pseudotime. Key servers that were suspended
         // resynchronize it from members by the next rekey.
-        let mut times = status.as_ref().map(|status| status.pseudotime_ms);
-        let mut common = None;
+        let mut reference_time = status.as_ref().map(|status| status.pseudotime_ms);
+        let mut common_spi = None;
         let keys = || status.iter().flat_map(|status| &status.traffic_keys);
         let spis = |staged: bool| -> BTreeSet<u32> {
             let keys = keys().filter(|key| (key.state == TrafficKeyState::Staged) == staged);
             keys.filter_map(|key| u32::from_str_radix(&key.spi, 16).ok())
                 .collect()
         };
-        let (staged, begun) = (spis(true), spis(false));
+        let (staged, activated) = (spis(true), spis(false));
         for (number, site) in self.sites.iter().enumerate() {
             if self.evicted.contains(&number) {
                 continue;
             }
-            let amiss = |what: &str| Some(format!("site {number} {what}"));
+            let site_problem = |description: &str| Some(format!("site {number} {description}"));
             let Some(spi) = site.sealing_spi(self.now) else {
-                return amiss("has no key to send with");
+                return site_problem("has no key to send with");
             };
-            if *common.get_or_insert(spi) != spi {
-                return amiss("sends with a different SPI than the other sites");
+            if *common_spi.get_or_insert(spi) != spi {
+                return site_problem("sends with a different SPI than the other sites");
             }
             // After a reset, members use their old keys until the new ones activate.
-            if !begun.contains(&spi) {
-                return amiss("sends with a key that the key servers do not use");
+            if !activated.contains(&spi) {
+                return site_problem("sends with a key that the key servers do not use");
             }
             // A member that missed a rekey lacks staged keys until it re-registers, which it does
             // before they are needed.
             if !staged.is_subset(&site.spis().collect()) {
-                return amiss("is missing a staged key");
+                return site_problem("is missing a staged key");
             }
             // A member that was partitioned learns of a pseudotime jump with the next rekey.
             let pseudotime = site.pseudotime(self.now).unwrap_or(0);
-            if times.get_or_insert(pseudotime).abs_diff(pseudotime) > APART_MS {
-                return amiss("has a different pseudotime than the key servers");
+            if reference_time
+                .get_or_insert(pseudotime)
+                .abs_diff(pseudotime)
+                > MAX_PSEUDOTIME_SKEW_MS
+            {
+                return site_problem("has a different pseudotime than the key servers");
             }
         }
         let leader = &self.servers[leader];
         let differs = |(number, server): &(usize, &Server)| {
             server.applied == leader.applied
-                && Some(*number) != self.alone
+                && Some(*number) != self.split_brain_server
                 && server.core.state() != leader.core.state()
         };
         let (number, _) = self.servers.iter().enumerate().find(differs)?;
@@ -311,109 +328,123 @@ impl World {
         ))
     }
 
-    fn links(&self) -> Links {
+    fn links(&self) -> Connectivity {
         let all = || 0..self.servers.len();
-        let acts = |one: usize| self.servers[one].acts(self.now);
-        let carries = |from, to| self.network.carries(Host::Server(from), Host::Server(to));
-        let passes = |one, other| one == other || (carries(one, other) && carries(other, one));
-        let linked = |one, other| acts(one) && acts(other) && passes(one, other);
+        let is_running = |one: usize| self.servers[one].is_running(self.now);
+        let reachable = |from, to| {
+            self.network
+                .is_reachable(Host::Server(from), Host::Server(to))
+        };
+        let bidirectional =
+            |one, other| one == other || (reachable(one, other) && reachable(other, one));
+        let linked = |one, other| is_running(one) && is_running(other) && bidirectional(one, other);
         all()
             .map(|one| all().map(|other| linked(one, other)).collect())
             .collect()
     }
 
-    fn send(&mut self, from: Host, to: Host, load: Load) {
-        let flight = Flight { from, to, load };
+    fn send(&mut self, from: Host, to: Host, payload: Payload) {
+        let packet = InFlightPacket { from, to, payload };
         self.network
-            .send(self.now, flight, &mut self.chance, &mut self.seen);
+            .send(self.now, packet, &mut self.rng, &mut self.coverage);
     }
 
-    fn run_until(&mut self, end: Instant) -> Result<(), Broken> {
+    fn run_until(&mut self, end: Instant) -> Result<(), CheckFailure> {
         loop {
-            self.settle()?;
-            let due = self.next_due().filter(|due| *due <= end);
+            self.run_until_idle()?;
+            let due = self.next_deadline().filter(|due| *due <= end);
             let Some(due) = due else {
                 self.now = self.now.max(end);
-                return self.settle();
+                return self.run_until_idle();
             };
             // Always advance by at least 1 µs, so that a timer that keeps firing at the same
             // instant cannot stall the simulation.
             self.now = due.max(self.now + Duration::from_micros(1));
-            self.happen()?;
+            self.process_due_events()?;
         }
     }
 
-    fn next_due(&self) -> Option<Instant> {
-        let servers = self.servers.iter().filter_map(|it| it.due(self.now));
-        let sites = self.sites.iter().filter_map(|it| it.due(self.now));
+    fn next_deadline(&self) -> Option<Instant> {
+        let servers = self
+            .servers
+            .iter()
+            .filter_map(|it| it.next_deadline(self.now));
+        let sites = self
+            .sites
+            .iter()
+            .filter_map(|it| it.next_deadline(self.now));
         servers
             .chain(sites)
-            .chain(self.network.due())
-            .chain(self.consensus.due())
-            .chain(self.schedule.due())
-            .chain([self.next_traffic, self.next_look])
+            .chain(self.network.next_deadline())
+            .chain(self.consensus.next_deadline())
+            .chain(self.schedule.next_deadline())
+            .chain([self.next_traffic, self.next_poll])
             .min()
     }
 
     /// Processes all faults, deliveries and timers that are due at the current time.
-    fn happen(&mut self) -> Result<(), Broken> {
-        while let Some(fault) = self.schedule.next(self.now) {
-            self.fault(fault);
+    fn process_due_events(&mut self) -> Result<(), CheckFailure> {
+        while let Some(fault) = self.schedule.pop_due(self.now) {
+            self.inject_fault(fault);
         }
-        self.plant()?;
+        self.inject_bug()?;
         let links = self.links();
-        let standings = self.servers.iter().map(Server::standing).collect();
-        for news in (self.consensus).advance(self.now, links, standings, &mut self.chance) {
-            self.tell(news);
+        let voter_states = self.servers.iter().map(Server::voter_state).collect();
+        for event in (self.consensus).advance(self.now, links, voter_states, &mut self.rng) {
+            self.handle_consensus_event(event);
         }
-        while let Some(flight) = self.network.arrival(self.now) {
-            self.arrive(flight);
+        while let Some(packet) = self.network.pop_arrived(self.now) {
+            self.deliver(packet);
         }
         for server in &mut self.servers {
-            if server.acts(self.now) {
-                let now = server.shows(self.now);
+            if server.is_running(self.now) {
+                let now = server.local_time(self.now);
                 server.core.handle_timeout(now, &mut self.entropy);
             }
         }
         for site in &mut self.sites {
-            if site.hears(self.now) {
-                let now = site.clock.shows(self.now);
+            if site.is_control_plane_active(self.now) {
+                let now = site.clock.local_time(self.now);
                 site.member.handle_timeout(now, &mut self.entropy);
             }
         }
         if self.next_traffic <= self.now {
-            self.next_traffic = self.now + self.pause;
-            self.traffic()?;
+            self.next_traffic = self.now + self.traffic_interval;
+            self.send_traffic()?;
         }
-        if self.next_look <= self.now {
-            self.next_look = self.now + LOOK;
-            for server in self.servers.iter_mut().filter(|it| it.acts(self.now)) {
-                server.look_at_clocks(self.now, &mut self.entropy);
+        if self.next_poll <= self.now {
+            self.next_poll = self.now + POLL_INTERVAL;
+            for server in self.servers.iter_mut().filter(|it| it.is_running(self.now)) {
+                server.check_for_suspension(self.now, &mut self.entropy);
             }
-            self.repeat_unknown_evictions();
-            for site in self.sites.iter_mut().filter(|site| site.hears(self.now)) {
-                let (refused, accepted) = site.arrived;
-                let now = site.clock.shows(self.now);
+            self.resubmit_lost_evictions();
+            for site in self
+                .sites
+                .iter_mut()
+                .filter(|site| site.is_control_plane_active(self.now))
+            {
+                let (rejected, accepted) = site.inbound_counts;
+                let now = site.clock.local_time(self.now);
                 site.member
-                    .observe_packets(now, refused, accepted, &mut self.entropy);
+                    .observe_packets(now, rejected, accepted, &mut self.entropy);
             }
         }
-        let mut awaited = self.awaited.iter();
-        if let Some((number, (to, _))) = awaited.find(|(_, (_, until))| *until < self.now) {
-            let how = format!("packet {number} did not arrive at site {to}");
-            return Err((Rule::NothingLost, how));
+        let mut expected = self.expected_packets.iter();
+        if let Some((number, (to, _))) = expected.find(|(_, (_, until))| *until < self.now) {
+            let details = format!("packet {number} did not arrive at site {to}");
+            return Err((Invariant::NothingLost, details));
         }
         Ok(())
     }
 
-    fn note(&mut self, kind: &str, octets: &[u8]) {
+    fn hash_event(&mut self, kind: &str, bytes: &[u8]) {
         let at = (self.now - self.start).as_micros().to_be_bytes();
-        self.trace = sha256(&[&self.trace, &at, kind.as_bytes(), octets]);
+        self.trace = sha256(&[&self.trace, &at, kind.as_bytes(), bytes]);
     }
 
-    fn say(&mut self, what: impl FnOnce() -> String) {
+    fn trace_event(&mut self, describe: impl FnOnce() -> String) {
         if let Some(listener) = &mut self.listener {
-            listener(self.now - self.start, &what());
+            listener(self.now - self.start, &describe());
         }
     }
 }

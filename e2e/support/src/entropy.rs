@@ -27,7 +27,7 @@ impl SeededEntropy {
     }
 
     /// Returns a number in `0..bound`.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub fn random_below(&mut self, bound: u64) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
         u64::from_be_bytes(bytes) % bound

@@ -25,7 +25,7 @@ fn condition(kind: &str, status: &str) -> Value {
 }
 
 /// Returns the test cases: a name, a partial object and its expected health.
-fn table() -> Vec<(&'static str, Value, Health)> {
+fn health_cases() -> Vec<(&'static str, Value, Health)> {
     let ready = condition("Ready", "True");
     vec![
         ("no status", json!({}), Health::Progressing),
@@ -100,7 +100,7 @@ fn table() -> Vec<(&'static str, Value, Health)> {
 }
 
 /// Builds a complete GetVpnGroup with the status of `part`, if it has a status.
-fn whole(part: &Value) -> Value {
+fn group_with_status(part: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "getvpn.dev/v1alpha1",
         "kind": "GetVpnGroup",
@@ -113,32 +113,32 @@ fn whole(part: &Value) -> Value {
     object
 }
 
-fn gitops() -> PathBuf {
+fn gitops_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/gitops")
 }
 
-fn read(path: &str) -> String {
-    fs::read_to_string(gitops().join(path)).expect("an example")
+fn read_example(path: &str) -> String {
+    fs::read_to_string(gitops_dir().join(path)).expect("an example")
 }
 
-fn documents(path: &str) -> Vec<Value> {
-    serde_saphyr::from_multiple(&read(path)).expect("YAML")
+fn read_documents(path: &str) -> Vec<Value> {
+    serde_saphyr::from_multiple(&read_example(path)).expect("YAML")
 }
 
 /// Converts a JSON value to a Lua literal.
-fn lua(value: &Value) -> String {
+fn to_lua(value: &Value) -> String {
     match value {
         Value::Null => String::from("nil"),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
         Value::String(text) => format!("[==[{text}]==]"),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(lua).collect();
+            let items: Vec<String> = items.iter().map(to_lua).collect();
             format!("{{{}}}", items.join(","))
         }
         Value::Object(entries) => {
             let entries: Vec<String> = entries
                 .iter()
-                .map(|(key, value)| format!("[ {} ]={}", lua(&json!(key)), lua(value)))
+                .map(|(key, value)| format!("[ {} ]={}", to_lua(&json!(key)), to_lua(value)))
                 .collect();
             format!("{{{}}}", entries.join(","))
         }
@@ -146,10 +146,10 @@ fn lua(value: &Value) -> String {
 }
 
 /// Runs the Argo CD health script on `object`. Returns the health status and the message.
-fn argo(script: &str, object: &Value) -> (String, String) {
+fn run_argo_script(script: &str, object: &Value) -> (String, String) {
     let program = format!(
         "obj = {}\nlocal hs = (function()\n{script}\nend)()\nprint(hs.status)\nprint(hs.message)\n",
-        lua(object)
+        to_lua(object)
     );
     let mut child = Command::new("lua5.4")
         .arg("-")
@@ -165,29 +165,29 @@ fn argo(script: &str, object: &Value) -> (String, String) {
         .expect("written");
     let output = child.wait_with_output().expect("ended");
     assert!(output.status.success(), "the script fails");
-    let said = String::from_utf8(output.stdout).expect("text");
-    let mut lines = said.lines();
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    let mut lines = stdout.lines();
     let mut line = || lines.next().unwrap_or_default().to_owned();
     (line(), line())
 }
 
 #[test]
 #[ignore = "needs lua5.4"]
-fn the_script_for_argo_cd_follows_the_table() {
-    let script = read("argocd/health.lua");
-    for (name, part, wanted) in table() {
-        let (status, message) = argo(&script, &whole(&part));
-        assert_eq!(status, format!("{wanted:?}"), "{name}");
+fn argo_cd_script_reports_expected_health() {
+    let script = read_example("argocd/health.lua");
+    for (name, part, expected) in health_cases() {
+        let (status, message) = run_argo_script(&script, &group_with_status(&part));
+        assert_eq!(status, format!("{expected:?}"), "{name}");
         assert!(!message.is_empty() && message != "nil", "{name}");
     }
-    let (_, stalled) = argo(&script, &whole(&table()[7].1));
+    let (_, stalled) = run_argo_script(&script, &group_with_status(&health_cases()[7].1));
     assert_eq!(stalled, "Stalled is True");
 }
 
 #[test]
 fn argo_cd_gets_the_script_for_every_kind() {
-    let script = read("argocd/health.lua");
-    let config = &documents("argocd/argocd-cm.yaml")[0];
+    let script = read_example("argocd/health.lua");
+    let config = &read_documents("argocd/argocd-cm.yaml")[0];
     let checks = config["data"].as_object().expect("entries");
     assert_eq!(checks.len(), crds::Kind::ALL.len());
     for kind in crds::Kind::ALL {
@@ -198,7 +198,7 @@ fn argo_cd_gets_the_script_for_every_kind() {
 
 /// Returns whether a CEL expression is true for `object`. As in Flux, an evaluation error counts as
 /// false.
-fn holds(expression: &str, object: &Value) -> bool {
+fn evaluates_to_true(expression: &str, object: &Value) -> bool {
     let program = Program::compile(expression).expect("a valid expression");
     let mut context = Context::default();
     for (name, value) in object.as_object().expect("an object") {
@@ -210,8 +210,8 @@ fn holds(expression: &str, object: &Value) -> bool {
 }
 
 #[test]
-fn the_expressions_for_flux_follow_the_table_for_every_kind() {
-    let documents = documents("flux/cluster.yaml");
+fn flux_expressions_report_expected_health_for_every_kind() {
+    let documents = read_documents("flux/cluster.yaml");
     let checks: Vec<&Value> = documents
         .iter()
         .filter_map(|document| document["spec"]["healthCheckExprs"].as_array())
@@ -226,23 +226,23 @@ fn the_expressions_for_flux_follow_the_table_for_every_kind() {
         assert_eq!(check["apiVersion"], "getvpn.dev/v1alpha1");
         let failed = check["failed"].as_str().expect("an expression");
         let current = check["current"].as_str().expect("an expression");
-        for (name, part, wanted) in table() {
-            let object = whole(&part);
+        for (name, part, expected) in health_cases() {
+            let object = group_with_status(&part);
             // Flux evaluates `failed` before `current`.
-            let seen = if holds(failed, &object) {
+            let actual = if evaluates_to_true(failed, &object) {
                 Health::Degraded
-            } else if holds(current, &object) {
+            } else if evaluates_to_true(current, &object) {
                 Health::Healthy
             } else {
                 Health::Progressing
             };
             // Flux has no suspended state, so it reports a paused object as progressing.
-            let wanted = if wanted == Health::Suspended {
+            let expected = if expected == Health::Suspended {
                 Health::Progressing
             } else {
-                wanted
+                expected
             };
-            assert_eq!(seen, wanted, "{name}");
+            assert_eq!(actual, expected, "{name}");
         }
     }
 }
@@ -250,8 +250,8 @@ fn the_expressions_for_flux_follow_the_table_for_every_kind() {
 /// A pod that is created before the GroupMember that selects it gets no sidecar. Argo CD and Flux
 /// each have their own apply order, so the examples must set the order explicitly.
 #[test]
-fn groups_are_there_before_the_applications_that_they_protect() {
-    let application = &documents("argocd/group.yaml")[0];
+fn groups_are_applied_before_protected_applications() {
+    let application = &read_documents("argocd/group.yaml")[0];
     let patch = &application["spec"]["source"]["kustomize"]["patches"][0];
     assert_eq!(patch["target"], json!({ "group": "getvpn.dev" }));
     let operations = patch["patch"].as_str().expect("a patch");
@@ -259,18 +259,18 @@ fn groups_are_there_before_the_applications_that_they_protect() {
     let annotations = &operations[0]["value"];
     assert_eq!(annotations["argocd.argoproj.io/sync-wave"], "-1");
 
-    let documents = documents("flux/cluster.yaml");
-    let without = |kind: &str| {
+    let documents = read_documents("flux/cluster.yaml");
+    let excluding_kind = |kind: &str| {
         let mut documents = documents.iter();
         let found = documents.find(|document| {
             let kinds = document["spec"]["patches"][0]["target"]["kind"].as_str();
-            kinds.is_some_and(|kinds| kinds.split('|').any(|one| one == kind))
+            kinds.is_some_and(|kinds| kinds.split('|').any(|candidate| candidate == kind))
         });
         found.unwrap_or_else(|| panic!("no Kustomization excludes {kind}"))
     };
-    let group = &without("Deployment")["metadata"]["name"];
+    let group = &excluding_kind("Deployment")["metadata"]["name"];
     for kind in crds::Kind::ALL {
-        let applications = without(&kind.to_string());
+        let applications = excluding_kind(&kind.to_string());
         assert_eq!(
             applications["spec"]["dependsOn"][0]["name"], *group,
             "{kind}"

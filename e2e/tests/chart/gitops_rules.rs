@@ -5,36 +5,40 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::render::{EVERYTHING, Helm, parse, root};
+use crate::render::{Helm, OPTIONAL_FEATURES, parse_documents, repo_root};
 
 #[test]
 #[ignore = "needs helm"]
-fn rendering_twice_gives_the_same_octets() {
+fn rendering_is_deterministic() {
     let helm = Helm::find();
     for chart in ["getvpn", "getvpn-crds"] {
-        let values = if chart == "getvpn" { EVERYTHING } else { &[] };
-        assert_eq!(helm.text(chart, values), helm.text(chart, values));
+        let values = if chart == "getvpn" {
+            OPTIONAL_FEATURES
+        } else {
+            &[]
+        };
+        assert_eq!(helm.render(chart, values), helm.render(chart, values));
     }
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn both_charts_are_free_of_findings() {
+fn both_charts_pass_helm_lint() {
     let helm = Helm::find();
     for chart in ["charts/getvpn", "charts/getvpn-crds"] {
         let output = helm.run(&["lint", "--strict", chart]);
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{said}");
-        assert!(!said.contains("[WARNING]"), "{said}");
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{stdout}");
+        assert!(!stdout.contains("[WARNING]"), "{stdout}");
     }
 }
 
 #[test]
-fn no_template_looks_something_up_invents_something_or_is_a_hook_unless_it_is_a_test() {
+fn templates_use_no_lookups_random_values_or_non_test_hooks() {
     let mut templates = Vec::new();
     for chart in ["getvpn", "getvpn-crds"] {
-        collect(
-            &root().join("charts").join(chart).join("templates"),
+        collect_files(
+            &repo_root().join("charts").join(chart).join("templates"),
             &mut templates,
         );
     }
@@ -69,9 +73,9 @@ fn no_template_looks_something_up_invents_something_or_is_a_hook_unless_it_is_a_
 #[ignore = "needs helm"]
 fn no_object_has_an_empty_list_map_or_null_that_the_api_server_would_drop() {
     let helm = Helm::find();
-    for object in helm.objects("getvpn", EVERYTHING) {
+    for object in helm.objects("getvpn", OPTIONAL_FEATURES) {
         let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
-        full(&object, &name);
+        assert_no_empty_values(&object, &name);
     }
 }
 
@@ -79,26 +83,26 @@ fn no_object_has_an_empty_list_map_or_null_that_the_api_server_would_drop() {
 ///
 /// The empty selector of a generated policy's `paramRef` is allowed: it selects everything, and the
 /// API server keeps it.
-fn full(value: &Value, path: &str) {
-    let keeps_its_meaning = path.ends_with(".paramRef.selector")
+fn assert_no_empty_values(value: &Value, path: &str) {
+    let may_be_empty = path.ends_with(".paramRef.selector")
         || path.contains("CustomResourceDefinition") && path.ends_with(".subresources.status");
     match value {
         Value::Null => panic!("{path} is null"),
         Value::Object(entries) => {
             let default = path.ends_with(".default");
             assert!(
-                !entries.is_empty() || keeps_its_meaning || default,
+                !entries.is_empty() || may_be_empty || default,
                 "{path} is an empty map"
             );
             for (key, entry) in entries {
-                full(entry, &format!("{path}.{key}"));
+                assert_no_empty_values(entry, &format!("{path}.{key}"));
             }
         }
         Value::Array(items) => {
             let default = path.ends_with(".default");
             assert!(!items.is_empty() || default, "{path} is an empty list");
             for (index, item) in items.iter().enumerate() {
-                full(item, &format!("{path}[{index}]"));
+                assert_no_empty_values(item, &format!("{path}[{index}]"));
             }
         }
         Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
@@ -107,48 +111,48 @@ fn full(value: &Value, path: &str) {
 
 #[test]
 #[ignore = "needs helm"]
-fn the_definitions_are_those_of_the_crates_in_both_charts_and_outlive_them() {
+fn both_charts_contain_generated_crds_and_keep_them_on_uninstall() {
     let helm = Helm::find();
-    let mut wanted: Vec<Value> = fs::read_dir(root().join("crds/generated"))
+    let mut expected: Vec<Value> = fs::read_dir(repo_root().join("crds/generated"))
         .expect("definitions")
         .map(|entry| fs::read_to_string(entry.expect("a file").path()).expect("text"))
-        .flat_map(|text| parse(&text))
+        .flat_map(|text| parse_documents(&text))
         .collect();
-    wanted.sort_by_key(|one| one["metadata"]["name"].to_string());
-    assert_eq!(wanted.len(), 3);
-    for (chart, unkept) in [("getvpn", "crds.keep=false"), ("getvpn-crds", "keep=false")] {
+    expected.sort_by_key(|crd| crd["metadata"]["name"].to_string());
+    assert_eq!(expected.len(), 3);
+    for (chart, keep_disabled) in [("getvpn", "crds.keep=false"), ("getvpn-crds", "keep=false")] {
         let mut found = helm.objects(chart, &[]);
         found.retain(|object| object["kind"] == "CustomResourceDefinition");
-        found.sort_by_key(|one| one["metadata"]["name"].to_string());
-        assert_eq!(found.len(), wanted.len());
-        for (one, other) in found.iter().zip(&wanted) {
-            assert_eq!(one["spec"], other["spec"], "{chart}");
-            let annotations = &one["metadata"]["annotations"];
+        found.sort_by_key(|crd| crd["metadata"]["name"].to_string());
+        assert_eq!(found.len(), expected.len());
+        for (crd, expected_crd) in found.iter().zip(&expected) {
+            assert_eq!(crd["spec"], expected_crd["spec"], "{chart}");
+            let annotations = &crd["metadata"]["annotations"];
             assert_eq!(annotations["helm.sh/resource-policy"], "keep");
             assert_eq!(
                 annotations["argocd.argoproj.io/sync-options"],
                 "Prune=false"
             );
         }
-        let mut unkept = helm.objects(chart, &[unkept]);
-        unkept.retain(|object| object["kind"] == "CustomResourceDefinition");
-        for object in unkept {
+        let mut keep_disabled = helm.objects(chart, &[keep_disabled]);
+        keep_disabled.retain(|object| object["kind"] == "CustomResourceDefinition");
+        for object in keep_disabled {
             assert!(object["metadata"]["annotations"].is_null(), "{object}");
         }
     }
-    let without = helm.objects("getvpn", &["crds.enabled=false"]);
+    let without_crds = helm.objects("getvpn", &["crds.enabled=false"]);
     assert!(
-        without
+        without_crds
             .iter()
             .all(|object| object["kind"] != "CustomResourceDefinition")
     );
 }
 
-fn collect(directory: &Path, found: &mut Vec<(String, String)>) {
+fn collect_files(directory: &Path, found: &mut Vec<(String, String)>) {
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            collect(&path, found);
+            collect_files(&path, found);
         } else {
             let text = fs::read_to_string(&path).expect("text");
             found.push((path.display().to_string(), text));

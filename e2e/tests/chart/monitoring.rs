@@ -9,12 +9,13 @@ use std::process::{Command, Stdio};
 use e2e_exposition as exposition;
 use serde_json::Value;
 
-use crate::render::{EVERYTHING, Helm, object, root};
+use crate::render::{Helm, OPTIONAL_FEATURES, find_object, repo_root};
 
-const MONITORING: &str = "charts/getvpn/monitoring";
+const MONITORING_DIR: &str = "charts/getvpn/monitoring";
 
 fn alerts() -> Value {
-    let text = fs::read_to_string(root().join(MONITORING).join("alerts.yaml")).expect("alerts");
+    let text =
+        fs::read_to_string(repo_root().join(MONITORING_DIR).join("alerts.yaml")).expect("alerts");
     serde_saphyr::from_str(&text).expect("YAML")
 }
 
@@ -29,7 +30,7 @@ fn rules(alerts: &Value) -> Vec<&Value> {
 }
 
 /// Returns the series names in a PromQL expression that start with `getvpn_`.
-fn series(expression: &str) -> BTreeSet<String> {
+fn referenced_series(expression: &str) -> BTreeSet<String> {
     expression
         .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("getvpn_"))
@@ -38,7 +39,7 @@ fn series(expression: &str) -> BTreeSet<String> {
 }
 
 /// Returns the names of all series that the key server, the member and the operator export.
-fn published() -> BTreeSet<String> {
+fn exported_series() -> BTreeSet<String> {
     let all = [
         exposition::key_server(),
         exposition::member(),
@@ -51,33 +52,36 @@ fn published() -> BTreeSet<String> {
 }
 
 #[test]
-fn alerts_ask_for_series_that_exist() {
-    let published = published();
+fn alerts_query_only_exported_series() {
+    let exported = exported_series();
     let alerts = alerts();
-    let mut asked = BTreeSet::new();
+    let mut queried = BTreeSet::new();
     for rule in rules(&alerts) {
-        asked.extend(series(rule["expr"].as_str().expect("an expression")));
+        queried.extend(referenced_series(
+            rule["expr"].as_str().expect("an expression"),
+        ));
     }
-    let unknown: Vec<&String> = asked.difference(&published).collect();
+    let unknown: Vec<&String> = queried.difference(&exported).collect();
     assert!(unknown.is_empty(), "{unknown:?}");
-    assert!(asked.len() > 10, "{asked:?}");
+    assert!(queried.len() > 10, "{queried:?}");
 }
 
 #[test]
-fn the_dashboard_asks_for_series_that_exist_and_its_panels_do_not_overlap() {
-    let published = published();
-    let text = fs::read_to_string(root().join(MONITORING).join("dashboard.json")).expect("JSON");
+fn dashboard_queries_only_exported_series_and_panels_do_not_overlap() {
+    let exported = exported_series();
+    let text =
+        fs::read_to_string(repo_root().join(MONITORING_DIR).join("dashboard.json")).expect("JSON");
     let dashboard: Value = serde_json::from_str(&text).expect("JSON");
     let panels = dashboard["panels"].as_array().expect("panels");
-    let mut asked = BTreeSet::new();
+    let mut queried = BTreeSet::new();
     let mut cells = BTreeSet::new();
-    let mut numbers = BTreeSet::new();
+    let mut panel_ids = BTreeSet::new();
     for panel in panels {
-        assert!(numbers.insert(panel["id"].as_i64()), "{panel}");
-        let at = |field: &str| panel["gridPos"][field].as_i64().expect("a number");
-        assert!(at("x") + at("w") <= 24, "{}", panel["title"]);
-        for x in at("x")..at("x") + at("w") {
-            for y in at("y")..at("y") + at("h") {
+        assert!(panel_ids.insert(panel["id"].as_i64()), "{panel}");
+        let grid_pos = |field: &str| panel["gridPos"][field].as_i64().expect("a number");
+        assert!(grid_pos("x") + grid_pos("w") <= 24, "{}", panel["title"]);
+        for x in grid_pos("x")..grid_pos("x") + grid_pos("w") {
+            for y in grid_pos("y")..grid_pos("y") + grid_pos("h") {
                 assert!(cells.insert((x, y)), "{} overlaps", panel["title"]);
             }
         }
@@ -87,20 +91,20 @@ fn the_dashboard_asks_for_series_that_exist_and_its_panels_do_not_overlap() {
             .unwrap_or_default()
         {
             let expression = target["expr"].as_str().expect("an expression");
-            let found = series(expression);
+            let found = referenced_series(expression);
             assert!(!found.is_empty(), "{expression}");
-            asked.extend(found);
+            queried.extend(found);
         }
     }
-    let unknown: Vec<&String> = asked.difference(&published).collect();
+    let unknown: Vec<&String> = queried.difference(&exported).collect();
     assert!(unknown.is_empty(), "{unknown:?}");
-    assert!(asked.len() > 20, "{asked:?}");
+    assert!(queried.len() > 20, "{queried:?}");
 }
 
 #[test]
-fn every_alert_says_what_whom_and_what_to_do() {
+fn every_alert_has_severity_description_and_runbook() {
     let alerts = alerts();
-    let list = fs::read_to_string(root().join("docs/how-to/monitor.md")).expect("the list");
+    let list = fs::read_to_string(repo_root().join("docs/how-to/monitor.md")).expect("the list");
     let mut pages = BTreeSet::new();
     for rule in rules(&alerts) {
         let name = rule["alert"].as_str().expect("a name");
@@ -116,7 +120,7 @@ fn every_alert_says_what_whom_and_what_to_do() {
         let page = url
             .strip_prefix("RUNBOOKS/")
             .expect("the URL starts with RUNBOOKS/");
-        let text = fs::read_to_string(root().join("docs/how-to/runbooks").join(page))
+        let text = fs::read_to_string(repo_root().join("docs/how-to/runbooks").join(page))
             .unwrap_or_else(|error| panic!("{name}: {page}: {error}"));
         assert!(text.contains(name), "{page} does not name {name}");
         let (_, entry) = list
@@ -129,7 +133,7 @@ fn every_alert_says_what_whom_and_what_to_do() {
         );
         pages.insert(page.to_owned());
     }
-    let known = fs::read_dir(root().join("docs/how-to/runbooks")).expect("pages");
+    let known = fs::read_dir(repo_root().join("docs/how-to/runbooks")).expect("pages");
     for entry in known {
         let file = entry.expect("a page").file_name().display().to_string();
         assert!(
@@ -141,7 +145,7 @@ fn every_alert_says_what_whom_and_what_to_do() {
 
 #[test]
 #[ignore = "needs helm"]
-fn the_rules_in_the_cluster_are_those_of_the_file_with_their_runbooks() {
+fn prometheus_rule_matches_alerts_file_with_runbook_urls() {
     let helm = Helm::find();
     for (base, expected) in [
         ("", "docs/how-to/runbooks"),
@@ -151,21 +155,21 @@ fn the_rules_in_the_cluster_are_those_of_the_file_with_their_runbooks() {
         ),
     ] {
         let value = format!("metrics.prometheusRule.runbookBaseURL={base}");
-        let mut values = EVERYTHING.to_vec();
+        let mut values = OPTIONAL_FEATURES.to_vec();
         values.push(&value);
         let objects = helm.objects("getvpn", &values);
-        let rendered = &object(&objects, "PrometheusRule", "getvpn")["spec"];
+        let rendered = &find_object(&objects, "PrometheusRule", "getvpn")["spec"];
         let text = alerts().to_string().replace("RUNBOOKS", expected);
-        let wanted: Value = serde_json::from_str(&text).expect("JSON");
-        assert_eq!(*rendered, wanted);
+        let expected_rules: Value = serde_json::from_str(&text).expect("JSON");
+        assert_eq!(*rendered, expected_rules);
     }
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn monitors_and_config_maps_carry_what_finds_them() {
+fn monitors_and_config_maps_have_discovery_labels() {
     let helm = Helm::find();
-    let mut values = EVERYTHING.to_vec();
+    let mut values = OPTIONAL_FEATURES.to_vec();
     values.extend([
         "metrics.podMonitor.labels.release=mine",
         "watchNamespaces={blue}",
@@ -175,7 +179,7 @@ fn monitors_and_config_maps_carry_what_finds_them() {
         ("getvpn-key-servers", "key-server"),
         ("getvpn-members", "member"),
     ] {
-        let monitor = object(&objects, "PodMonitor", name);
+        let monitor = find_object(&objects, "PodMonitor", name);
         assert_eq!(monitor["metadata"]["labels"]["release"], "mine");
         assert_eq!(
             monitor["spec"]["selector"]["matchLabels"]["getvpn.dev/role"],
@@ -188,19 +192,23 @@ fn monitors_and_config_maps_carry_what_finds_them() {
         let job = &monitor["spec"]["podMetricsEndpoints"][0]["relabelings"][0];
         assert_eq!(job["replacement"], name);
     }
-    let dashboard = object(&objects, "ConfigMap", "getvpn-dashboard");
+    let dashboard = find_object(&objects, "ConfigMap", "getvpn-dashboard");
     assert_eq!(dashboard["metadata"]["labels"]["grafana_dashboard"], "1");
     let text = dashboard["data"]["getvpn.json"].as_str().expect("JSON");
     serde_json::from_str::<Value>(text).expect("JSON");
-    let states = object(&objects, "ConfigMap", "getvpn-kube-state-metrics");
+    let states = find_object(&objects, "ConfigMap", "getvpn-kube-state-metrics");
     let text = states["data"]["getvpn.yaml"].as_str().expect("YAML");
     let states: Value = serde_saphyr::from_str(text).expect("YAML");
     assert_eq!(states["kind"], "CustomResourceStateMetrics");
 }
 
 #[test]
-fn kube_state_metrics_reads_fields_that_the_definitions_have() {
-    let text = fs::read_to_string(root().join(MONITORING).join("kube-state-metrics.yaml"));
+fn kube_state_metrics_config_reads_existing_crd_fields() {
+    let text = fs::read_to_string(
+        repo_root()
+            .join(MONITORING_DIR)
+            .join("kube-state-metrics.yaml"),
+    );
     let states: Value = serde_saphyr::from_str(&text.expect("a file")).expect("YAML");
     for resource in states["spec"]["resources"].as_array().expect("resources") {
         let kind = resource["groupVersionKind"]["kind"]
@@ -213,19 +221,19 @@ fn kube_state_metrics_reads_fields_that_the_definitions_have() {
             .expect("one of our kinds");
         let schema = &schema["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
         for metric in resource["metrics"].as_array().expect("metrics") {
-            for form in ["gauge", "info"] {
-                let each = &metric["each"][form];
-                let mut place = schema;
+            for metric_type in ["gauge", "info"] {
+                let each = &metric["each"][metric_type];
+                let mut parent_schema = schema;
                 for step in each["path"]
                     .as_array()
                     .map(Vec::as_slice)
                     .unwrap_or_default()
                 {
-                    place = below(place, step);
+                    parent_schema = field_schema(parent_schema, step);
                 }
                 for path in each["labelsFromPath"].as_object().into_iter().flatten() {
                     let steps = path.1.as_array().expect("a path");
-                    steps.iter().fold(place, below);
+                    steps.iter().fold(parent_schema, field_schema);
                 }
             }
         }
@@ -234,7 +242,7 @@ fn kube_state_metrics_reads_fields_that_the_definitions_have() {
 
 /// Returns the schema of the field named `step`. If `schema` is an array, looks the field up in its
 /// item schema.
-fn below<'a>(schema: &'a Value, step: &Value) -> &'a Value {
+fn field_schema<'a>(schema: &'a Value, step: &Value) -> &'a Value {
     let step = step.as_str().expect("a name");
     let schema = if schema["items"].is_object() {
         &schema["items"]
@@ -248,8 +256,8 @@ fn below<'a>(schema: &'a Value, step: &Value) -> &'a Value {
 
 #[test]
 #[ignore = "needs promtool"]
-fn readers_of_the_classic_format_understand_every_program() {
-    for (program, text) in exposition::classic().expect("written") {
+fn promtool_accepts_classic_format_of_every_binary() {
+    for (program, text) in exposition::render_classic_format().expect("written") {
         let mut promtool = Command::new("promtool")
             .args(["check", "metrics"])
             .stdin(Stdio::piped())
@@ -262,15 +270,15 @@ fn readers_of_the_classic_format_understand_every_program() {
             .expect("promtool reads its input");
         drop(input);
         let output = promtool.wait_with_output().expect("promtool exits");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{program}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{program}: {stderr}");
     }
 }
 
 #[test]
 #[ignore = "needs promtool"]
 fn every_alert_fires_when_it_should_and_not_otherwise() {
-    let directory = root().join(MONITORING);
+    let directory = repo_root().join(MONITORING_DIR);
     let alerts = alerts();
     let text = fs::read_to_string(directory.join("alerts.test.yaml")).expect("tests");
     for rule in rules(&alerts) {

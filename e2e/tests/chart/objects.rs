@@ -4,23 +4,23 @@ use clap::Parser;
 use operator::cli::{Arguments, Switch};
 use serde_json::{Value, json};
 
-use crate::render::{Helm, object, of_kind};
+use crate::render::{Helm, filter_by_kind, find_object};
 
-fn pod(objects: &[Value]) -> &Value {
-    &object(objects, "Deployment", "getvpn-operator")["spec"]["template"]
+fn pod_template(objects: &[Value]) -> &Value {
+    &find_object(objects, "Deployment", "getvpn-operator")["spec"]["template"]
 }
 
-fn arguments(objects: &[Value]) -> Arguments {
-    let container = &pod(objects)["spec"]["containers"][0];
-    let given = container["args"].as_array().expect("arguments");
-    let words = given.iter().filter_map(Value::as_str);
+fn parse_operator_args(objects: &[Value]) -> Arguments {
+    let container = &pod_template(objects)["spec"]["containers"][0];
+    let args = container["args"].as_array().expect("arguments");
+    let words = args.iter().filter_map(Value::as_str);
     Arguments::try_parse_from(std::iter::once("operator").chain(words))
         .expect("the operator accepts its arguments")
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn the_operator_understands_the_arguments_that_the_values_turn_into() {
+fn operator_parses_arguments_rendered_from_values() {
     let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
@@ -40,77 +40,82 @@ fn the_operator_understands_the_arguments_that_the_values_turn_into() {
             "ports.metrics=20001",
         ],
     );
-    let given = arguments(&objects);
+    let args = parse_operator_args(&objects);
     assert_eq!(
-        given.key_server_image,
+        args.key_server_image,
         "registry.example.com/getvpn/keyserver:1.2.3"
     );
     assert_eq!(
-        given.sidecar_image,
+        args.sidecar_image,
         "registry.example.com/getvpn/gm-sidecar@sha256:1111111111111111111111111111111111111111111111111111111111111111"
     );
-    assert_eq!(given.image_pull_secrets, ["registry", "mirror"]);
-    assert_eq!(given.watch_namespaces, ["blue", "green"]);
-    assert_eq!(given.max_concurrent_reconciles, 3);
-    assert_eq!(given.lease_duration_seconds, 30);
-    assert_eq!(given.webhook, Switch::Enabled);
-    assert_eq!(given.leader_election, Switch::Enabled);
-    let admission = given.admission(false);
+    assert_eq!(args.image_pull_secrets, ["registry", "mirror"]);
+    assert_eq!(args.watch_namespaces, ["blue", "green"]);
+    assert_eq!(args.max_concurrent_reconciles, 3);
+    assert_eq!(args.lease_duration_seconds, 30);
+    assert_eq!(args.webhook, Switch::Enabled);
+    assert_eq!(args.leader_election, Switch::Enabled);
+    let admission = args.admission(false);
     assert_eq!(admission.images, ["registry.example.com/own", "*"]);
     assert!(admission.is_restricted);
-    let client_authority = given.webhook_client_authority.as_deref();
-    let client_authority = client_authority.and_then(|file| file.to_str());
-    assert_eq!(client_authority, Some("/run/getvpn/webhook-clients/ca.crt"));
-    assert_eq!(given.webhook_listen.port(), 10250);
-    assert_eq!(given.enrolment_listen.port(), 20000);
-    assert_eq!(given.metrics_listen.port(), 20001);
+    let client_ca = args.webhook_client_authority.as_deref();
+    let client_ca = client_ca.and_then(|file| file.to_str());
+    assert_eq!(client_ca, Some("/run/getvpn/webhook-clients/ca.crt"));
+    assert_eq!(args.webhook_listen.port(), 10250);
+    assert_eq!(args.enrolment_listen.port(), 20000);
+    assert_eq!(args.metrics_listen.port(), 20001);
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn by_default_the_images_are_those_the_operator_itself_would_choose() {
+fn chart_defaults_match_operator_defaults() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
-    let given = arguments(&objects);
+    let args = parse_operator_args(&objects);
     assert_eq!(
-        given.image_pull_policy, "Never",
+        args.image_pull_policy, "Never",
         "the images are preloaded on the nodes"
     );
-    let words = &pod(&objects)["spec"]["containers"][0]["args"];
-    for (place, word) in ["--key-server-image=", "--sidecar-image="]
+    let raw_args = &pod_template(&objects)["spec"]["containers"][0]["args"];
+    for (index, flag) in ["--key-server-image=", "--sidecar-image="]
         .iter()
         .enumerate()
     {
-        let found = words[place].as_str().is_some_and(|it| it.starts_with(word));
-        assert!(found, "overlays replace {word} at index {place}: {words}");
+        let found = raw_args[index]
+            .as_str()
+            .is_some_and(|it| it.starts_with(flag));
+        assert!(
+            found,
+            "overlays replace {flag} at index {index}: {raw_args}"
+        );
     }
-    let own = Arguments::parse_from(["operator"]);
+    let defaults = Arguments::parse_from(["operator"]);
     // The chart uses the release tag, while tests run development builds with a `-dev` tag.
-    assert_eq!(given.key_server_image + "-dev", own.key_server_image);
-    assert_eq!(given.sidecar_image + "-dev", own.sidecar_image);
-    assert_eq!(given.metrics_listen, own.metrics_listen);
-    assert_eq!(given.webhook_listen, own.webhook_listen);
-    assert_eq!(given.enrolment_listen, own.enrolment_listen);
-    assert_eq!(given.lease_duration_seconds, own.lease_duration_seconds);
+    assert_eq!(args.key_server_image + "-dev", defaults.key_server_image);
+    assert_eq!(args.sidecar_image + "-dev", defaults.sidecar_image);
+    assert_eq!(args.metrics_listen, defaults.metrics_listen);
+    assert_eq!(args.webhook_listen, defaults.webhook_listen);
+    assert_eq!(args.enrolment_listen, defaults.enrolment_listen);
+    assert_eq!(args.lease_duration_seconds, defaults.lease_duration_seconds);
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn a_collector_of_traces_is_named_in_the_environment_after_what_it_refers_to() {
+fn trace_env_vars_follow_the_vars_they_reference() {
     let helm = Helm::find();
     let names = |objects: &[Value]| -> Vec<String> {
-        let environment = &pod(objects)["spec"]["containers"][0]["env"];
+        let environment = &pod_template(objects)["spec"]["containers"][0]["env"];
         let variables = environment.as_array().expect("variables").iter();
         variables
             .map(|it| it["name"].as_str().expect("a name").to_owned())
             .collect()
     };
-    let own = ["GETVPN_NAMESPACE", "GETVPN_POD_NAME"];
-    assert_eq!(names(&helm.objects("getvpn", &[])), own);
+    let base_vars = ["GETVPN_NAMESPACE", "GETVPN_POD_NAME"];
+    assert_eq!(names(&helm.objects("getvpn", &[])), base_vars);
     let traced = helm.objects("getvpn", &["traces.endpoint=http://collector:4318"]);
-    let more = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_RESOURCE_ATTRIBUTES"];
-    assert_eq!(names(&traced), [own, more].concat());
-    let environment = &pod(&traced)["spec"]["containers"][0]["env"];
+    let trace_vars = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_RESOURCE_ATTRIBUTES"];
+    assert_eq!(names(&traced), [base_vars, trace_vars].concat());
+    let environment = &pod_template(&traced)["spec"]["containers"][0]["env"];
     assert_eq!(environment[2]["value"], "http://collector:4318");
 
     let values = [
@@ -122,7 +127,7 @@ fn a_collector_of_traces_is_named_in_the_environment_after_what_it_refers_to() {
         names(&secure).last().map(String::as_str),
         Some("SSL_CERT_FILE")
     );
-    let spec = &pod(&secure)["spec"];
+    let spec = &pod_template(&secure)["spec"];
     let mount = &spec["containers"][0]["volumeMounts"][0];
     let file = spec["containers"][0]["env"]
         .as_array()
@@ -132,22 +137,22 @@ fn a_collector_of_traces_is_named_in_the_environment_after_what_it_refers_to() {
     assert_eq!(file, format!("{directory}/ca.crt"));
     assert_eq!(spec["volumes"][0]["name"], mount["name"]);
     assert_eq!(spec["volumes"][0]["configMap"]["name"], "trusted");
-    let told = arguments(&secure).traces_authorities;
-    assert_eq!(told.as_deref(), Some("trusted"));
+    let ca_config_map = parse_operator_args(&secure).traces_authorities;
+    assert_eq!(ca_config_map.as_deref(), Some("trusted"));
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
+fn two_replicas_are_spread_and_meet_restricted_pod_security() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
-    let deployment = object(&objects, "Deployment", "getvpn-operator");
+    let deployment = find_object(&objects, "Deployment", "getvpn-operator");
     assert_eq!(deployment["spec"]["replicas"], 2);
     assert_eq!(
         deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"],
         0
     );
-    let spec = &pod(&objects)["spec"];
+    let spec = &pod_template(&objects)["spec"];
     // A terminating pod keeps serving until it no longer receives requests.
     let lifecycle = &spec["containers"][0]["lifecycle"];
     assert_eq!(lifecycle["preStop"]["sleep"]["seconds"], 5);
@@ -177,7 +182,7 @@ fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
         assert_eq!(rule["matchLabelKeys"], json!(["pod-template-hash"]));
         assert_eq!(rule["labelSelector"], deployment["spec"]["selector"]);
     }
-    let budget = object(&objects, "PodDisruptionBudget", "getvpn-operator");
+    let budget = find_object(&objects, "PodDisruptionBudget", "getvpn-operator");
     assert_eq!(budget["spec"]["maxUnavailable"], 1);
     assert_eq!(budget["spec"]["unhealthyPodEvictionPolicy"], "AlwaysAllow");
     assert_eq!(
@@ -191,8 +196,8 @@ fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
 fn probes_and_services_name_ports_that_the_container_has() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["metrics.serviceMonitor.enabled=true"]);
-    let container = &pod(&objects)["spec"]["containers"][0];
-    let has = |name: &Value| {
+    let container = &pod_template(&objects)["spec"]["containers"][0];
+    let has_port = |name: &Value| {
         let ports = container["ports"].as_array().expect("ports");
         ports.iter().any(|port| port["name"] == *name)
     };
@@ -202,16 +207,16 @@ fn probes_and_services_name_ports_that_the_container_has() {
         ("readinessProbe", "/readyz"),
     ] {
         assert_eq!(container[probe]["httpGet"]["path"], path);
-        assert!(has(&container[probe]["httpGet"]["port"]), "{probe}");
+        assert!(has_port(&container[probe]["httpGet"]["port"]), "{probe}");
     }
-    let services = of_kind(&objects, "Service");
+    let services = filter_by_kind(&objects, "Service");
     assert_eq!(services.len(), 3);
     for service in services {
         for port in service["spec"]["ports"].as_array().expect("ports") {
-            assert!(has(&port["targetPort"]), "{port}");
+            assert!(has_port(&port["targetPort"]), "{port}");
         }
     }
-    let enrolment = object(&objects, "Service", "getvpn-enrolment");
+    let enrolment = find_object(&objects, "Service", "getvpn-enrolment");
     assert_eq!(enrolment["spec"]["ports"][0]["port"], 10251);
 }
 
@@ -219,7 +224,7 @@ fn probes_and_services_name_ports_that_the_container_has() {
 #[ignore = "needs helm"]
 fn the_network_policy_opens_the_ports_the_operator_listens_on_and_nothing_else() {
     let helm = Helm::find();
-    assert!(of_kind(&helm.objects("getvpn", &[]), "NetworkPolicy").is_empty());
+    assert!(filter_by_kind(&helm.objects("getvpn", &[]), "NetworkPolicy").is_empty());
     let objects = helm.objects(
         "getvpn",
         &[
@@ -227,7 +232,7 @@ fn the_network_policy_opens_the_ports_the_operator_listens_on_and_nothing_else()
             "networkPolicy.metricsFrom[0].namespaceSelector.matchLabels.name=monitoring",
         ],
     );
-    let policy = object(&objects, "NetworkPolicy", "getvpn-operator");
+    let policy = find_object(&objects, "NetworkPolicy", "getvpn-operator");
     let ingress = policy["spec"]["ingress"].as_array().expect("rules");
     let open: Vec<(i64, bool)> = ingress
         .iter()
@@ -239,13 +244,13 @@ fn the_network_policy_opens_the_ports_the_operator_listens_on_and_nothing_else()
     assert_eq!(open, [(10250, true), (10251, true), (8080, false)]);
     assert_eq!(
         policy["spec"]["podSelector"]["matchLabels"],
-        object(&objects, "Deployment", "getvpn-operator")["spec"]["selector"]["matchLabels"]
+        find_object(&objects, "Deployment", "getvpn-operator")["spec"]["selector"]["matchLabels"]
     );
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn labels_annotations_and_objects_of_the_user_are_added() {
+fn user_labels_annotations_and_extra_objects_are_added() {
     let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
@@ -257,11 +262,11 @@ fn labels_annotations_and_objects_of_the_user_are_added() {
             "extraObjects[0].metadata.name=more",
         ],
     );
-    let (more, own): (Vec<&Value>, Vec<&Value>) = objects
+    let (extra, chart_objects): (Vec<&Value>, Vec<&Value>) = objects
         .iter()
         .partition(|object| object["metadata"]["name"] == "more");
-    assert_eq!(more.len(), 1);
-    for object in own {
+    assert_eq!(extra.len(), 1);
+    for object in chart_objects {
         let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
         assert_eq!(object["metadata"]["labels"]["team"], "wan", "{name}");
         assert_eq!(object["metadata"]["annotations"]["owner"], "wan", "{name}");

@@ -4,15 +4,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use e2e_cluster::kubectl;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 use serde_json::Value;
 
-pub(crate) fn root() -> PathBuf {
+pub(crate) fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Values that enable the optional monitoring objects and the NetworkPolicy.
-pub(crate) const EVERYTHING: &[&str] = &[
+pub(crate) const OPTIONAL_FEATURES: &[&str] = &[
     "metrics.podMonitor.enabled=true",
     "metrics.serviceMonitor.enabled=true",
     "metrics.prometheusRule.enabled=true",
@@ -28,7 +28,7 @@ impl Helm {
     /// Finds the Helm binary that `cargo xtask cluster build` installs, falling back to `helm` on
     /// the PATH.
     pub(crate) fn find() -> Self {
-        let cached = Place::from_environment().and_then(|place| kubectl::helm(&place));
+        let cached = ClusterPaths::from_environment().and_then(|place| kubectl::helm_path(&place));
         let cached = cached.ok().filter(|program| program.is_file());
         Self(cached.unwrap_or_else(|| PathBuf::from("helm")))
     }
@@ -36,14 +36,14 @@ impl Helm {
     /// Runs Helm in the repository root.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
         Command::new(&self.0)
-            .current_dir(root())
+            .current_dir(repo_root())
             .args(arguments)
             .output()
             .expect("helm starts")
     }
 
     /// Renders a chart to YAML, passing each of `values` with `--set`.
-    pub(crate) fn text(&self, chart: &str, values: &[&str]) -> String {
+    pub(crate) fn render(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
         assert!(
             output.status.success(),
@@ -55,11 +55,11 @@ impl Helm {
 
     /// Renders a chart and parses its objects.
     pub(crate) fn objects(&self, chart: &str, values: &[&str]) -> Vec<Value> {
-        parse(&self.text(chart, values))
+        parse_documents(&self.render(chart, values))
     }
 
     /// Asserts that rendering fails with `values`, and returns Helm's stderr.
-    pub(crate) fn refusal(&self, chart: &str, values: &[&str]) -> String {
+    pub(crate) fn render_error(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
         assert!(
             !output.status.success(),
@@ -80,7 +80,7 @@ impl Helm {
 }
 
 /// Parses a multi-document YAML string, skipping empty documents.
-pub(crate) fn parse(text: &str) -> Vec<Value> {
+pub(crate) fn parse_documents(text: &str) -> Vec<Value> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).expect("valid YAML");
     documents
         .into_iter()
@@ -88,7 +88,7 @@ pub(crate) fn parse(text: &str) -> Vec<Value> {
         .collect()
 }
 
-pub(crate) fn object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+pub(crate) fn find_object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
     let found: Vec<&Value> = objects
         .iter()
         .filter(|object| object["kind"] == kind && object["metadata"]["name"] == name)
@@ -97,7 +97,7 @@ pub(crate) fn object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Va
     found[0]
 }
 
-pub(crate) fn of_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
+pub(crate) fn filter_by_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
     objects
         .iter()
         .filter(|object| object["kind"] == kind)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use operator_core::rbac::{Scope, policy_rules};
 use serde_json::{Value, json};
 
-use crate::render::{Helm, object, of_kind};
+use crate::render::{Helm, filter_by_kind, find_object};
 
 /// Returns the rules of `role` as a set, so that their order does not matter.
 fn rules(role: &Value) -> BTreeSet<String> {
@@ -15,7 +15,7 @@ fn rules(role: &Value) -> BTreeSet<String> {
     set
 }
 
-fn wanted(scopes: &[Scope]) -> BTreeSet<String> {
+fn expected_rules(scopes: &[Scope]) -> BTreeSet<String> {
     scopes
         .iter()
         .flat_map(|scope| policy_rules(*scope))
@@ -25,52 +25,52 @@ fn wanted(scopes: &[Scope]) -> BTreeSet<String> {
 
 #[test]
 #[ignore = "needs helm"]
-fn for_all_namespaces_the_operator_has_one_cluster_role_and_a_role_in_its_own_namespace() {
+fn cluster_wide_operator_has_one_cluster_role_and_one_role() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
-    let everywhere = object(&objects, "ClusterRole", "getvpn-operator");
+    let cluster_role = find_object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(
-        rules(everywhere),
-        wanted(&[Scope::Cluster, Scope::AllNamespaces, Scope::Watched])
+        rules(cluster_role),
+        expected_rules(&[Scope::Cluster, Scope::AllNamespaces, Scope::Watched])
     );
-    let roles = of_kind(&objects, "Role");
+    let roles = filter_by_kind(&objects, "Role");
     assert_eq!(roles.len(), 1);
     assert_eq!(roles[0]["metadata"]["namespace"], "getvpn-system");
-    assert_eq!(rules(roles[0]), wanted(&[Scope::Own]));
+    assert_eq!(rules(roles[0]), expected_rules(&[Scope::Own]));
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn for_some_namespaces_the_operator_can_read_nothing_elsewhere_but_groups() {
+fn namespaced_operator_reads_only_groups_in_other_namespaces() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["watchNamespaces={blue,green}"]);
-    let everywhere = object(&objects, "ClusterRole", "getvpn-operator");
-    assert_eq!(rules(everywhere), wanted(&[Scope::Cluster]));
+    let cluster_role = find_object(&objects, "ClusterRole", "getvpn-operator");
+    assert_eq!(rules(cluster_role), expected_rules(&[Scope::Cluster]));
     // A Role is deleted with its namespace, possibly before the operator has removed the finalizers
     // of the groups there. The ClusterRole therefore covers groups.
-    let of_groups = json!({
+    let groups_rule = json!({
         "apiGroups": ["getvpn.dev"],
         "resources": ["getvpngroups"],
         "verbs": ["list", "watch", "patch"],
     });
-    assert!(rules(everywhere).contains(&of_groups.to_string()));
+    assert!(rules(cluster_role).contains(&groups_rule.to_string()));
     // Nodes are cluster-scoped. If the operator cannot list them, protected pods fail their probes
     // on bridge-based networks.
-    let of_nodes = json!({
+    let nodes_rule = json!({
         "apiGroups": [""],
         "resources": ["nodes"],
         "verbs": ["list", "watch"],
     });
-    assert!(rules(everywhere).contains(&of_nodes.to_string()));
+    assert!(rules(cluster_role).contains(&nodes_rule.to_string()));
     let mut namespaces = Vec::new();
-    for role in of_kind(&objects, "Role") {
+    for role in filter_by_kind(&objects, "Role") {
         let namespace = role["metadata"]["namespace"].as_str().expect("a namespace");
         namespaces.push(namespace.to_owned());
         let scope = match namespace {
             "getvpn-system" => Scope::Own,
             _ => Scope::Watched,
         };
-        assert_eq!(rules(role), wanted(&[scope]), "{namespace}");
+        assert_eq!(rules(role), expected_rules(&[scope]), "{namespace}");
     }
     namespaces.sort();
     assert_eq!(namespaces, ["blue", "getvpn-system", "green"]);
@@ -78,17 +78,17 @@ fn for_some_namespaces_the_operator_can_read_nothing_elsewhere_but_groups() {
 
 #[test]
 #[ignore = "needs helm"]
-fn every_role_of_the_operator_is_bound_to_its_account_and_to_nobody_else() {
+fn operator_roles_are_bound_only_to_its_service_account() {
     let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
         &["watchNamespaces={blue}", "serviceAccount.name=other"],
     );
-    let account = object(&objects, "ServiceAccount", "other");
+    let account = find_object(&objects, "ServiceAccount", "other");
     assert_eq!(account["automountServiceAccountToken"], false);
     let bindings: Vec<&Value> = ["RoleBinding", "ClusterRoleBinding"]
         .iter()
-        .flat_map(|kind| of_kind(&objects, kind))
+        .flat_map(|kind| filter_by_kind(&objects, kind))
         .collect();
     assert_eq!(bindings.len(), 3);
     for binding in bindings {
@@ -99,12 +99,12 @@ fn every_role_of_the_operator_is_bound_to_its_account_and_to_nobody_else() {
         let kind = binding["roleRef"]["kind"].as_str().expect("a kind");
         let role = binding["roleRef"]["name"].as_str().expect("a name");
         let namespace = &binding["metadata"]["namespace"];
-        let exists = of_kind(&objects, kind)
+        let exists = filter_by_kind(&objects, kind)
             .iter()
             .any(|it| it["metadata"]["name"] == role && it["metadata"]["namespace"] == *namespace);
         assert!(exists, "{binding}");
     }
-    let deployment = object(&objects, "Deployment", "getvpn-operator");
+    let deployment = find_object(&objects, "Deployment", "getvpn-operator");
     assert_eq!(
         deployment["spec"]["template"]["spec"]["serviceAccountName"],
         "other"
@@ -113,7 +113,7 @@ fn every_role_of_the_operator_is_bound_to_its_account_and_to_nobody_else() {
 
 #[test]
 #[ignore = "needs helm"]
-fn people_may_change_what_they_want_but_neither_a_status_nor_a_secret() {
+fn user_roles_exclude_status_and_secrets() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     for (name, verbs, aggregates) in [
@@ -128,7 +128,7 @@ fn people_may_change_what_they_want_but_neither_a_status_nor_a_secret() {
             &["edit", "admin"],
         ),
     ] {
-        let role = object(&objects, "ClusterRole", name);
+        let role = find_object(&objects, "ClusterRole", name);
         for rule in role["rules"].as_array().expect("rules") {
             assert_eq!(rule["apiGroups"], json!(["getvpn.dev"]));
             let resources = rule["resources"].to_string();

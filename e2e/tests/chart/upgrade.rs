@@ -6,22 +6,22 @@ use std::process::Command;
 
 use e2e::compatibility::releases;
 
-use crate::render::{EVERYTHING, Helm, object, root};
+use crate::render::{Helm, OPTIONAL_FEATURES, find_object, repo_root};
 
 #[test]
 #[ignore = "needs helm"]
-fn the_values_of_every_release_render_the_same_objects_as_the_current_defaults() {
+fn reused_values_of_every_release_render_like_current_defaults() {
     let helm = Helm::find();
     let directory = tempfile::tempdir().expect("a directory");
     let mut copy = Command::new("cp");
     processes::run(
         copy.arg("-r")
-            .arg(root().join("charts/getvpn"))
+            .arg(repo_root().join("charts/getvpn"))
             .arg(directory.path()),
     )
     .expect("copied");
     let chart = directory.path().join("getvpn");
-    let with_agents = [EVERYTHING, &["nodeAgent.enabled=true"]].concat();
+    let with_agents = [OPTIONAL_FEATURES, &["nodeAgent.enabled=true"]].concat();
     for release in releases().expect("releases") {
         fs::copy(release.join("values.yaml"), chart.join("values.yaml")).expect("copied");
         for values in [&[], with_agents.as_slice()] {
@@ -40,6 +40,6 @@ fn the_values_of_every_release_render_the_same_objects_as_the_current_defaults()
 fn null_removes_a_default_that_earlier_charts_lack() {
     let values = ["nodeAgent.enabled=true", "nodeAgent.tolerations=null"];
     let objects = Helm::find().objects("getvpn", &values);
-    let agents = object(&objects, "DaemonSet", "getvpn-node-agent");
+    let agents = find_object(&objects, "DaemonSet", "getvpn-node-agent");
     assert!(agents["spec"]["template"]["spec"]["tolerations"].is_null());
 }

@@ -5,13 +5,13 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::render::{Helm, root};
+use crate::render::{Helm, repo_root};
 
 #[test]
 #[ignore = "needs helm"]
-fn a_wrong_value_is_refused_by_its_path() {
+fn invalid_value_is_rejected_with_its_path() {
     let helm = Helm::find();
-    for (value, named) in [
+    for (value, expected) in [
         ("replicas=3", "'replicas' not allowed"),
         ("operator.replcas=3", "at '/operator'"),
         ("operator.replicas=two", "at '/operator/replicas'"),
@@ -66,30 +66,33 @@ fn a_wrong_value_is_refused_by_its_path() {
         ("commonLabels.a.b=c", "at '/commonLabels/a'"),
         ("crds.keep=maybe", "at '/crds/keep'"),
     ] {
-        let said = helm.refusal("getvpn", &[value]);
-        assert!(said.contains(named), "{value}: {said}");
+        let stderr = helm.render_error("getvpn", &[value]);
+        assert!(stderr.contains(expected), "{value}: {stderr}");
     }
-    let said = helm.refusal("getvpn-crds", &["crds.keep=true"]);
-    assert!(said.contains("'crds' not allowed"), "{said}");
+    let stderr = helm.render_error("getvpn-crds", &["crds.keep=true"]);
+    assert!(stderr.contains("'crds' not allowed"), "{stderr}");
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without() {
+fn image_source_is_required_on_install_but_not_on_upgrade() {
     let helm = Helm::find();
-    let nowhere = "global.imagesOnNodes=false";
-    let said = helm.refusal("getvpn", &[nowhere]);
+    let no_preloaded_images = "global.imagesOnNodes=false";
+    let stderr = helm.render_error("getvpn", &[no_preloaded_images]);
     assert!(
-        said.contains("global.imageRegistry: name the registry"),
-        "{said}"
+        stderr.contains("global.imageRegistry: name the registry"),
+        "{stderr}"
     );
     // A custom repository for one image is not enough, because the other images still have no
     // source.
-    let said = helm.refusal(
+    let stderr = helm.render_error(
         "getvpn",
-        &[nowhere, "operator.image.repository=own/operator"],
+        &[
+            no_preloaded_images,
+            "operator.image.repository=own/operator",
+        ],
     );
-    assert!(said.contains("global.imageRegistry"), "{said}");
+    assert!(stderr.contains("global.imageRegistry"), "{stderr}");
     for values in [
         &["global.imageRegistry=registry.example.com"][..],
         &[
@@ -98,7 +101,7 @@ fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without()
             "groupMember.image.repository=own/gm-sidecar",
         ],
     ] {
-        let text = helm.text("getvpn", &[&[nowhere], values].concat());
+        let text = helm.render("getvpn", &[&[no_preloaded_images], values].concat());
         assert!(text.contains("imagePullPolicy: IfNotPresent"), "{values:?}");
         assert!(!text.contains("--image-pull-policy"), "{values:?}");
     }
@@ -109,7 +112,7 @@ fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without()
 
 #[test]
 #[ignore = "needs helm"]
-fn what_a_parent_chart_puts_in_is_accepted() {
+fn accepts_values_injected_by_parent_chart() {
     let helm = Helm::find();
     for chart in ["getvpn", "getvpn-crds"] {
         let values = ["global.something.of.others=1", "enabled=true"];
@@ -118,21 +121,21 @@ fn what_a_parent_chart_puts_in_is_accepted() {
 }
 
 #[test]
-fn the_schema_knows_exactly_the_values_that_there_are() {
+fn schema_properties_match_values_yaml() {
     for chart in ["getvpn", "getvpn-crds"] {
-        let directory = root().join("charts").join(chart);
+        let directory = repo_root().join("charts").join(chart);
         let text = fs::read_to_string(directory.join("values.yaml")).expect("values");
         let values: Value = serde_saphyr::from_str(&text).expect("YAML");
         let text = fs::read_to_string(directory.join("values.schema.json")).expect("a schema");
         let schema: Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(schema["additionalProperties"], false);
-        compare(&schema, &schema, &values, chart);
+        assert_schema_matches(&schema, &schema, &values, chart);
     }
 }
 
 /// Asserts recursively that every schema property has a default value, and that every default value
 /// has a schema property.
-fn compare(root: &Value, schema: &Value, value: &Value, path: &str) {
+fn assert_schema_matches(root: &Value, schema: &Value, value: &Value, path: &str) {
     let schema = match schema["$ref"].as_str() {
         Some(reference) => {
             let pointer = reference.strip_prefix('#').expect("a local reference");
@@ -143,17 +146,17 @@ fn compare(root: &Value, schema: &Value, value: &Value, path: &str) {
     let Some(properties) = schema["properties"].as_object() else {
         return;
     };
-    let given = value.as_object().expect("a map");
+    let defaults = value.as_object().expect("a map");
     // The user chooses the keys of `resources` and `global`, so they are not compared.
     if path.ends_with(".resources") || path.ends_with(".global") {
         return;
     }
-    let (mut known, mut there): (Vec<_>, Vec<_>) =
-        (properties.keys().collect(), given.keys().collect());
-    known.sort();
-    there.sort();
-    assert_eq!(known, there, "{path}");
+    let (mut schema_keys, mut value_keys): (Vec<_>, Vec<_>) =
+        (properties.keys().collect(), defaults.keys().collect());
+    schema_keys.sort();
+    value_keys.sort();
+    assert_eq!(schema_keys, value_keys, "{path}");
     for (name, property) in properties {
-        compare(root, property, &given[name], &format!("{path}.{name}"));
+        assert_schema_matches(root, property, &defaults[name], &format!("{path}.{name}"));
     }
 }

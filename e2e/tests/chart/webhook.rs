@@ -4,35 +4,35 @@ use operator_core::labels;
 use operator_core::rbac::WEBHOOK_CONFIGURATIONS;
 use serde_json::{Value, json};
 
-use crate::render::{Helm, object, of_kind};
+use crate::render::{Helm, filter_by_kind, find_object};
 
 /// Returns whether a label selector matches `labels`.
-fn takes(selector: &Value, labels: &[(&str, &str)]) -> bool {
+fn selector_matches(selector: &Value, labels: &[(&str, &str)]) -> bool {
     let value = |key: &str| labels.iter().find(|(name, _)| *name == key).map(|it| it.1);
-    let equal = selector["matchLabels"].as_object().is_none_or(|wanted| {
-        wanted
+    let labels_match = selector["matchLabels"].as_object().is_none_or(|required| {
+        required
             .iter()
-            .all(|(key, wanted)| value(key) == wanted.as_str())
+            .all(|(key, required)| value(key) == required.as_str())
     });
     let list = selector["matchExpressions"].as_array();
     let expressions = list.map(Vec::as_slice).unwrap_or_default();
-    equal
+    labels_match
         && expressions.iter().all(|expression| {
             let key = expression["key"].as_str().expect("a key");
-            let named = expression["values"]
+            let is_listed = expression["values"]
                 .as_array()
                 .expect("values")
                 .iter()
-                .any(|one| one.as_str() == value(key));
+                .any(|candidate| candidate.as_str() == value(key));
             match expression["operator"].as_str() {
-                Some("In") => named,
-                Some("NotIn") => !named,
+                Some("In") => is_listed,
+                Some("NotIn") => !is_listed,
                 other => panic!("unsupported selector operator {other:?}"),
             }
         })
 }
 
-fn namespace(name: &str) -> [(&str, &str); 2] {
+fn namespace_labels(name: &str) -> [(&str, &str); 2] {
     [
         ("kubernetes.io/metadata.name", name),
         ("getvpn.dev/injection", "enabled"),
@@ -41,11 +41,11 @@ fn namespace(name: &str) -> [(&str, &str); 2] {
 
 #[test]
 #[ignore = "needs helm"]
-fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_or_its_own() {
+fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let [webhook, protection] = WEBHOOK_CONFIGURATIONS.map(|name| {
-        let webhooks = &object(&objects, "MutatingWebhookConfiguration", name)["webhooks"];
+        let webhooks = &find_object(&objects, "MutatingWebhookConfiguration", name)["webhooks"];
         assert!(
             webhooks[1].is_null(),
             "a second webhook in {name} breaks `helm rollback`"
@@ -59,23 +59,35 @@ fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_o
     expected["namespaceSelector"]["matchLabels"][labels::INJECTION] = json!(labels::PROTECT);
     assert_eq!(*protection, expected);
     let selector = &webhook["namespaceSelector"];
-    assert!(takes(selector, &namespace("wan")));
-    assert!(!takes(selector, &[("kubernetes.io/metadata.name", "wan")]));
-    for own in [
+    assert!(selector_matches(selector, &namespace_labels("wan")));
+    assert!(!selector_matches(
+        selector,
+        &[("kubernetes.io/metadata.name", "wan")]
+    ));
+    for excluded in [
         "getvpn-system",
         "kube-system",
         "kube-public",
         "kube-node-lease",
     ] {
-        assert!(!takes(selector, &namespace(own)), "{own}");
+        assert!(
+            !selector_matches(selector, &namespace_labels(excluded)),
+            "{excluded}"
+        );
     }
     let pods = &webhook["objectSelector"];
-    assert!(takes(pods, &[]));
-    assert!(takes(pods, &[("getvpn.dev/inject", "enabled")]));
-    assert!(!takes(pods, &[("getvpn.dev/inject", "disabled")]));
+    assert!(selector_matches(pods, &[]));
+    assert!(selector_matches(pods, &[("getvpn.dev/inject", "enabled")]));
+    assert!(!selector_matches(
+        pods,
+        &[("getvpn.dev/inject", "disabled")]
+    ));
     // Key server pods bypass the webhook, so they can be recreated while the operator is down.
-    assert!(!takes(pods, &[(labels::ROLE, labels::KEY_SERVER)]));
-    assert!(takes(pods, &[(labels::ROLE, labels::MEMBER)]));
+    assert!(!selector_matches(
+        pods,
+        &[(labels::ROLE, labels::KEY_SERVER)]
+    ));
+    assert!(selector_matches(pods, &[(labels::ROLE, labels::MEMBER)]));
     assert_eq!(
         webhook["matchConditions"][0]["expression"],
         "!request.namespace.startsWith('kube-')"
@@ -95,10 +107,10 @@ fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_o
 
 #[test]
 #[ignore = "needs helm"]
-fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it() {
+fn webhook_targets_operator_service_and_omits_ca_bundle() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["ports.webhook=9443"]);
-    let configuration = object(
+    let configuration = find_object(
         &objects,
         "MutatingWebhookConfiguration",
         WEBHOOK_CONFIGURATIONS[0],
@@ -110,10 +122,10 @@ fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it(
             "name": "getvpn-webhook", "namespace": "getvpn-system", "path": "/mutate-pods", "port": 443,
         }})
     );
-    let service = object(&objects, "Service", "getvpn-webhook");
+    let service = find_object(&objects, "Service", "getvpn-webhook");
     assert_eq!(service["spec"]["ports"][0]["port"], 443);
     assert_eq!(service["spec"]["ports"][0]["targetPort"], "webhook");
-    let pod = &object(&objects, "Deployment", "getvpn-operator")["spec"]["template"];
+    let pod = &find_object(&objects, "Deployment", "getvpn-operator")["spec"]["template"];
     let ports = pod["spec"]["containers"][0]["ports"]
         .as_array()
         .expect("ports");
@@ -122,7 +134,7 @@ fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it(
             .iter()
             .any(|port| port["name"] == "webhook" && port["containerPort"] == 9443)
     );
-    assert!(takes(
+    assert!(selector_matches(
         &json!({ "matchLabels": service["spec"]["selector"] }),
         &pod["metadata"]["labels"]
             .as_object()
@@ -135,40 +147,40 @@ fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it(
 
 #[test]
 #[ignore = "needs helm"]
-fn a_limit_to_some_namespaces_limits_the_webhook_too() {
+fn watch_namespaces_also_restricts_webhook() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["watchNamespaces={blue}"]);
-    let configuration = object(
+    let configuration = find_object(
         &objects,
         "MutatingWebhookConfiguration",
         WEBHOOK_CONFIGURATIONS[0],
     );
     let selector = &configuration["webhooks"][0]["namespaceSelector"];
-    assert!(takes(selector, &namespace("blue")));
-    assert!(!takes(selector, &namespace("green")));
+    assert!(selector_matches(selector, &namespace_labels("blue")));
+    assert!(!selector_matches(selector, &namespace_labels("green")));
     // In unwatched namespaces no sidecar is injected, so the admission policies must not reject
     // pods there for lacking a sidecar.
-    let policies = of_kind(&objects, "ValidatingAdmissionPolicy");
+    let policies = filter_by_kind(&objects, "ValidatingAdmissionPolicy");
     let constraints = policies
         .iter()
         .map(|policy| &policy["spec"]["matchConstraints"]);
-    let of_pods: Vec<_> = constraints
+    let pod_constraints: Vec<_> = constraints
         .filter(|constraints| constraints["resourceRules"][0]["resources"][0] == "pods")
         .collect();
-    assert_eq!(of_pods.len(), 3);
-    for constraints in of_pods {
-        let for_both_labels = json!({ "matchExpressions": selector["matchExpressions"] });
-        assert_eq!(constraints["namespaceSelector"], for_both_labels);
+    assert_eq!(pod_constraints.len(), 3);
+    for constraints in pod_constraints {
+        let expected_selector = json!({ "matchExpressions": selector["matchExpressions"] });
+        assert_eq!(constraints["namespaceSelector"], expected_selector);
     }
 }
 
 #[test]
 #[ignore = "needs helm"]
-fn without_the_webhook_nothing_is_registered_and_the_operator_does_not_serve_it() {
+fn manual_injection_mode_disables_webhook() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &["injection.mode=Manual"]);
-    assert!(of_kind(&objects, "MutatingWebhookConfiguration").is_empty());
-    let deployment = object(&objects, "Deployment", "getvpn-operator");
+    assert!(filter_by_kind(&objects, "MutatingWebhookConfiguration").is_empty());
+    let deployment = find_object(&objects, "Deployment", "getvpn-operator");
     let arguments = deployment["spec"]["template"]["spec"]["containers"][0]["args"].to_string();
     assert!(arguments.contains("--webhook=disabled"), "{arguments}");
 }

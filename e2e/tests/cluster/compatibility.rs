@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, group, member_pod};
+use e2e::cluster::{Cluster, Namespace, group_manifest, member_pod};
 use e2e::compatibility::Interface;
 
 use crate::NODES;
 use crate::command_line::Plugin;
-use crate::node_members::registered;
+use crate::node_members::wait_for_registered_pods;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Read-only plugin commands.
-const COMMANDS: &[&str] = &[
+const READ_ONLY_COMMANDS: &[&str] = &[
     "groups -o json",
     "groups --array -o json",
     "groups wan -o json",
@@ -32,19 +32,23 @@ const COMMANDS: &[&str] = &[
 
 #[test]
 #[ignore = "needs a cluster"]
-fn exit_codes_and_json_paths_of_the_plugin_of_every_release_are_kept() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-compatibility").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    space.group_ready("wan", LIMIT).expect("served");
+fn plugin_keeps_exit_codes_and_json_paths_of_every_release() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-compatibility").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("served");
     let pod = member_pod("left", "wan", NODES[0], &["sleep", "86400"], "");
-    space.apply(&pod).expect("applied");
-    space.pod_ready("left", LIMIT).expect("ready");
-    registered(&space, "wan", 1);
-    let plugin = Plugin::new(&space);
-    plugin.succeeds(&["rekey", "wan"]);
-    Cluster::wait_for("the rekey in the status", LIMIT, || {
-        let status = space.group_ready("wan", LIMIT)?;
+    namespace.apply(&pod).expect("applied");
+    namespace
+        .wait_for_pod_ready("left", TIMEOUT)
+        .expect("ready");
+    wait_for_registered_pods(&namespace, "wan", 1);
+    let plugin = Plugin::new(&namespace);
+    plugin.run_until_ok(&["rekey", "wan"]);
+    Cluster::wait_for("the rekey in the status", TIMEOUT, || {
+        let status = namespace.wait_for_group_ready("wan", TIMEOUT)?;
         Ok((status["keys"]["lastRekeyAcknowledged"] == "1/1").then_some(()))
     })
     .expect("a status");
@@ -52,7 +56,7 @@ fn exit_codes_and_json_paths_of_the_plugin_of_every_release_are_kept() {
     // Some fields appear only after the operator has polled the key servers again.
     let mut interface = Interface::default();
     Cluster::wait_for("every recorded path", Duration::from_secs(90), || {
-        for command in COMMANDS {
+        for command in READ_ONLY_COMMANDS {
             let (code, output, _) = plugin.run(&Vec::from_iter(command.split(' ')), None);
             interface.add_command(command, code, &output);
         }

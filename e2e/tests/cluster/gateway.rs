@@ -6,19 +6,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, group};
+use e2e::cluster::{Cluster, Namespace, group_manifest};
 use serde_json::{Value, json};
 
 use crate::NODES;
 use crate::command_line::Plugin;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 const IMAGE: &str = concat!("getvpn/gm-sidecar:", env!("CARGO_PKG_VERSION"));
-const BINDING: &str = "e2e-gateway-requests";
+const CLUSTER_ROLE_BINDING: &str = "e2e-gateway-requests";
 
 /// The gateway's GroupMember, and a ServiceAccount that may only request certificates for that
 /// GroupMember.
-pub(crate) const GATEWAY: &str = "apiVersion: getvpn.dev/v1alpha1
+pub(crate) const GATEWAY_MANIFEST: &str = "apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata: { name: edge }
 spec: { groupRef: { name: wan } }
@@ -42,7 +42,7 @@ subjects: [{ kind: ServiceAccount, name: edge }]
 
 /// Returns the manifest of a pod that simulates a gateway host. The pod runs `gm-sidecar` with
 /// mounted files, and the webhook does not modify it.
-fn machine() -> String {
+fn gateway_pod() -> String {
     format!(
         "apiVersion: v1
 kind: Pod
@@ -75,12 +75,12 @@ spec:
 }
 
 /// Writes a kubeconfig for the ServiceAccount `edge` to `directory`, and returns its path.
-fn account(space: &Namespace<'_>, directory: &Path) -> PathBuf {
-    let config = space
+fn write_edge_kubeconfig(namespace: &Namespace<'_>, directory: &Path) -> PathBuf {
+    let config = namespace
         .kubectl(&["config", "view", "--minify", "--flatten", "-o", "json"])
         .expect("the administrator's kubeconfig");
     let mut config: Value = serde_json::from_str(&config).expect("JSON");
-    let token = space
+    let token = namespace
         .kubectl(&["create", "token", "edge"])
         .expect("a token");
     config["users"][0]["user"] = json!({ "token": token.trim() });
@@ -95,16 +95,16 @@ fn read(directory: &Path, name: &str) -> String {
 
 /// Starts the pod `machine` as the gateway `edge` with the certificate in `files`, and waits until
 /// the gateway has registered.
-pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
-    let configuration = Plugin::new(space).succeeds(&["member", "config", "edge"]);
+pub(crate) fn start(namespace: &Namespace<'_>, files: &Path) {
+    let configuration = Plugin::new(namespace).run_until_ok(&["member", "config", "edge"]);
     fs::write(files.join("gm.yaml"), configuration).expect("written");
     let from = format!("--from-file={}", files.display());
-    space
+    namespace
         .kubectl(&["create", "secret", "generic", "edge-files", &from])
         .expect("created");
-    space.apply(&machine()).expect("applied");
-    Cluster::wait_for("the gateway to register", LIMIT, || {
-        let program = [
+    namespace.apply(&gateway_pod()).expect("applied");
+    Cluster::wait_for("the gateway to register", TIMEOUT, || {
+        let command = [
             "/gm-sidecar",
             "status",
             "--config",
@@ -112,9 +112,9 @@ pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
             "--output",
             "json",
         ];
-        let state = space
+        let state = namespace
             .cluster
-            .exec(&space.name, "machine", "member", &program)?;
+            .exec(&namespace.name, "machine", "member", &command)?;
         let state: Value = serde_json::from_str(&state)?;
         if state["groups"][0]["registered"] == true {
             return Ok(Some(()));
@@ -126,81 +126,86 @@ pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_with_it() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-gateway").expect("a namespace");
+fn gateway_obtains_and_renews_certificate_with_own_account_and_registers() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-gateway").expect("a namespace");
     // The gateway reaches all three key servers through one address, so its exchange must stick to
     // one server.
-    space.apply(&group("wan", 3)).expect("applied");
-    space.apply(GATEWAY).expect("applied");
+    namespace.apply(&group_manifest("wan", 3)).expect("applied");
+    namespace.apply(GATEWAY_MANIFEST).expect("applied");
     let binding = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRoleBinding",
-        "metadata": { "name": BINDING },
+        "metadata": { "name": CLUSTER_ROLE_BINDING },
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "getvpn-request-certificates" },
-        "subjects": [{ "kind": "ServiceAccount", "name": "edge", "namespace": space.name }],
+        "subjects": [{ "kind": "ServiceAccount", "name": "edge", "namespace": namespace.name }],
     });
-    space.apply(&binding.to_string()).expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
+    namespace.apply(&binding.to_string()).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
 
     let (home, files) = (
         tempfile::tempdir().expect("a directory"),
         tempfile::tempdir().expect("a directory"),
     );
-    let place = files.path().display().to_string();
+    let cert_dir = files.path().display().to_string();
     let certify = |plugin: &Plugin<'_>, member: &str| {
         plugin.run(
-            &["member", "certificate", member, "--directory", &place],
+            &["member", "certificate", member, "--directory", &cert_dir],
             None,
         )
     };
-    let administrator = Plugin::new(&space);
-    let edge = Plugin::with(&space, account(&space, home.path()));
+    let administrator = Plugin::new(&namespace);
+    let edge = Plugin::with_kubeconfig(&namespace, write_edge_kubeconfig(&namespace, home.path()));
 
     // Issue and then renew the certificate. The private key is reused, and only its owner can read
     // it.
-    let (code, said, complained) = certify(&edge, "edge");
-    assert_eq!(code, 0, "{complained}");
-    let identity = format!("edge.{}.member.getvpn", space.name);
-    assert!(said.contains(&identity) && said.contains("renew"), "{said}");
+    let (code, stdout, stderr) = certify(&edge, "edge");
+    assert_eq!(code, 0, "{stderr}");
+    let identity = format!("edge.{}.member.getvpn", namespace.name);
+    assert!(
+        stdout.contains(&identity) && stdout.contains("renew"),
+        "{stdout}"
+    );
     let (key, chain) = (
         read(files.path(), "member.key"),
         read(files.path(), "chain.pem"),
     );
     let mode = fs::metadata(files.path().join("member.key")).expect("the key file exists");
     assert_eq!(mode.permissions().mode() & 0o777, 0o600);
-    let (code, _, complained) = certify(&edge, "edge");
-    assert_eq!(code, 0, "{complained}");
+    let (code, _, stderr) = certify(&edge, "edge");
+    assert_eq!(code, 0, "{stderr}");
     assert_eq!(read(files.path(), "member.key"), key);
     assert_ne!(read(files.path(), "chain.pem"), chain);
 
     // Invalid requests are rejected with the matching reason.
-    for (who, member, reason) in [
+    for (requester, member, reason) in [
         (&edge, "wan", "NotAllowed"),
         (&edge, "nothing", "NotAllowed"),
         (&administrator, "wan", "SelectsPods"),
         (&administrator, "nothing", "NoGroupMember"),
     ] {
-        let (code, _, complained) = certify(who, member);
-        assert_eq!(code, 1, "{member}: {complained}");
-        assert!(complained.contains(reason), "{member}: {complained}");
+        let (code, _, stderr) = certify(requester, member);
+        assert_eq!(code, 1, "{member}: {stderr}");
+        assert!(stderr.contains(reason), "{member}: {stderr}");
     }
-    Cluster::wait_for("an Event", LIMIT, || {
-        let events = space.json(&["events"])?;
+    Cluster::wait_for("an Event", TIMEOUT, || {
+        let events = namespace.json(&["events"])?;
         let mut events = events["items"].as_array().into_iter().flatten();
-        let told = events.any(|event| {
+        let found = events.any(|event| {
             event["reason"] == "CertificateIssued" && event["involvedObject"]["name"] == "edge"
         });
-        Ok(told.then_some(()))
+        Ok(found.then_some(()))
     })
     .expect("the GroupMember has a CertificateIssued Event");
-    let binding = ["delete", "clusterrolebinding", BINDING];
+    let binding = ["delete", "clusterrolebinding", CLUSTER_ROLE_BINDING];
     cluster.kubectl(&binding).expect("deleted");
 
     // The key servers accept the certificate.
-    start(&space, files.path());
+    start(&namespace, files.path());
     // The queried key server may lag behind the key server that handled the registration, so poll.
-    Cluster::wait_for("the gateway in the list of members", LIMIT, || {
+    Cluster::wait_for("the gateway in the list of members", TIMEOUT, || {
         let members = administrator.json(&["members", "wan"]).to_string();
         anyhow::ensure!(members.contains(&identity), "{members}");
         Ok(Some(()))

@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, SYSTEM, group, member_pod};
+use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest, member_pod};
 use serde_json::{Value, json};
-use testbed::provision::certificates::{Authority, Subject};
+use testbed::provision::certificates::{LabCa, Subject};
 
 use crate::NODES;
-use crate::node_members::add_on_nodes;
+use crate::node_members::add_node_group_member;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Creates the pod in a server-side dry run, and returns it as the API server would store it.
-fn admitted(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Value, String> {
+fn dry_run_create(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Value, String> {
     cluster
-        .kubectl_with(
+        .kubectl_with_input(
             &[
                 "-n",
                 namespace,
@@ -32,7 +32,7 @@ fn admitted(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Value, Stri
         .map(|text| serde_json::from_str(&text).expect("JSON"))
 }
 
-fn without_times(mut pod: Value) -> Value {
+fn without_volatile_metadata(mut pod: Value) -> Value {
     for field in ["creationTimestamp", "uid", "managedFields"] {
         pod["metadata"][field] = Value::Null;
     }
@@ -41,116 +41,127 @@ fn without_times(mut pod: Value) -> Value {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-injection").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    let chosen = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
+fn injection_is_deterministic_and_skips_unselected_pods() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-injection").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    let selected = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
     // Injection must work immediately, even if the webhook's watch has not delivered the
     // GroupMember yet.
-    let once = admitted(&cluster, &space.name, &chosen).expect("injected");
-    assert_eq!(once["spec"]["initContainers"][0]["name"], "getvpn");
-    let again = admitted(&cluster, &space.name, &chosen).expect("injected");
-    assert_eq!(without_times(once.clone()), without_times(again));
+    let first = dry_run_create(&cluster, &namespace.name, &selected).expect("injected");
+    assert_eq!(first["spec"]["initContainers"][0]["name"], "getvpn");
+    let second = dry_run_create(&cluster, &namespace.name, &selected).expect("injected");
+    assert_eq!(
+        without_volatile_metadata(first.clone()),
+        without_volatile_metadata(second)
+    );
     // An already injected pod is left unchanged.
-    let mut whole = once.clone();
+    let mut injected_pod = first.clone();
     for field in [
         "creationTimestamp",
         "uid",
         "managedFields",
         "resourceVersion",
     ] {
-        whole["metadata"]
+        injected_pod["metadata"]
             .as_object_mut()
             .expect("an object")
             .remove(field);
     }
-    whole["status"] = json!({});
-    let thrice = admitted(&cluster, &space.name, &whole.to_string()).expect("accepted");
+    injected_pod["status"] = json!({});
+    let resubmitted =
+        dry_run_create(&cluster, &namespace.name, &injected_pod.to_string()).expect("accepted");
     assert_eq!(
-        thrice["spec"]["initContainers"],
-        once["spec"]["initContainers"]
+        resubmitted["spec"]["initContainers"],
+        first["spec"]["initContainers"]
     );
-    let context = &once["spec"]["initContainers"][0]["securityContext"];
+    let context = &first["spec"]["initContainers"][0]["securityContext"];
     assert_eq!(
         context["capabilities"],
         json!({"add": ["NET_ADMIN"], "drop": ["ALL"]})
     );
     assert_eq!(context["readOnlyRootFilesystem"], true);
 
-    let other = chosen.replace("part-of: wan", "part-of: other");
-    let other = admitted(&cluster, &space.name, &other).expect("accepted");
+    let other = selected.replace("part-of: wan", "part-of: other");
+    let other = dry_run_create(&cluster, &namespace.name, &other).expect("accepted");
     assert!(other["spec"]["initContainers"].is_null(), "{other}");
     let injected = &other["metadata"]["annotations"]["getvpn.dev/injected"];
     assert!(injected.is_null(), "{other}");
-    let opted_out = chosen.replace("app: chosen", "getvpn.dev/inject: disabled");
-    let opted_out = admitted(&cluster, &space.name, &opted_out).expect("accepted");
+    let opted_out = selected.replace("app: chosen", "getvpn.dev/inject: disabled");
+    let opted_out = dry_run_create(&cluster, &namespace.name, &opted_out).expect("accepted");
     assert!(opted_out["spec"]["initContainers"].is_null(), "{opted_out}");
     // Pods in namespaces without the injection label never reach the webhook. Hardened clusters
     // require a seccomp profile there.
-    let outside = chosen.replace(
+    let outside = selected.replace(
         "      runAsNonRoot: true\n",
         "      runAsNonRoot: true\n      seccompProfile: { type: RuntimeDefault }\n",
     );
-    let outside = admitted(&cluster, "default", &outside).expect("accepted");
+    let outside = dry_run_create(&cluster, "default", &outside).expect("accepted");
     assert!(outside["spec"]["initContainers"].is_null(), "{outside}");
 
     // A hostNetwork pod is admitted. A GroupMember condition and an Event report that its traffic
     // is not encrypted.
     let on_host = member_pod("on-host", "wan", NODES[0], &["sleep", "86400"], "")
         .replace("spec:\n", "spec:\n  hostNetwork: true\n");
-    space.apply(&on_host).expect("accepted");
-    Cluster::wait_for("the condition and the Event", LIMIT, || {
-        let object = space.json(&["groupmember", "wan"])?;
+    namespace.apply(&on_host).expect("accepted");
+    Cluster::wait_for("the condition and the Event", TIMEOUT, || {
+        let object = namespace.json(&["groupmember", "wan"])?;
         let mut conditions = object["status"]["conditions"]
             .as_array()
             .into_iter()
             .flatten();
-        let told = conditions
-            .any(|one| one["type"] == "InjectionAllowed" && one["reason"] == "HostNetwork");
-        let events = space.kubectl(&["get", "events", "--field-selector=reason=NotInjected"])?;
-        Ok((told && events.contains("on-host")).then_some(()))
+        let reported = conditions.any(|condition| {
+            condition["type"] == "InjectionAllowed" && condition["reason"] == "HostNetwork"
+        });
+        let events =
+            namespace.kubectl(&["get", "events", "--field-selector=reason=NotInjected"])?;
+        Ok((reported && events.contains("on-host")).then_some(()))
     })
     .expect("the hostNetwork pod is reported");
 
     // The pod is rejected if another webhook has stripped the sidecar's `restartPolicy`.
-    let mut stripped = whole.clone();
+    let mut stripped = injected_pod.clone();
     stripped["spec"]["initContainers"][0]
         .as_object_mut()
         .expect("an object")
         .remove("restartPolicy");
-    let said = admitted(&cluster, &space.name, &stripped.to_string()).expect_err("refused");
-    assert!(said.contains("restartPolicy: Always"), "{said}");
+    let error =
+        dry_run_create(&cluster, &namespace.name, &stripped.to_string()).expect_err("refused");
+    assert!(error.contains("restartPolicy: Always"), "{error}");
 }
 
 #[test]
 #[ignore = "needs a cluster"]
 fn the_webhook_answers_quickly() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
     let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
     // Other load on the machine also delays the webhook, so one fast series of requests is enough.
-    Cluster::wait_for("99 of 100 admission reviews within 25.6 ms", LIMIT, || {
-        let before = judged(&cluster);
-        for _ in 0..100 {
-            drop(admitted(&cluster, &space.name, &pod));
-        }
-        let after = judged(&cluster);
-        let (total, within) = (after.0 - before.0, after.1 - before.1);
-        println!("{within} of {total} pods were reviewed within 25.6 ms");
-        Ok((total >= 100.0 && within / total >= 0.99).then_some(()))
-    })
+    Cluster::wait_for(
+        "99 of 100 admission reviews within 25.6 ms",
+        TIMEOUT,
+        || {
+            let before = injection_latency_counts(&cluster);
+            for _ in 0..100 {
+                drop(dry_run_create(&cluster, &namespace.name, &pod));
+            }
+            let after = injection_latency_counts(&cluster);
+            let (total, within) = (after.0 - before.0, after.1 - before.1);
+            println!("{within} of {total} pods were reviewed within 25.6 ms");
+            Ok((total >= 100.0 && within / total >= 0.99).then_some(()))
+        },
+    )
     .expect("the webhook responds quickly");
 }
 
 /// Returns the number of pods that all operator replicas have reviewed, and how many of these
 /// reviews took at most 25.6 ms.
-fn judged(cluster: &Cluster) -> (f64, f64) {
-    let of = |what| cluster.of_operators(what).expect("metrics");
+fn injection_latency_counts(cluster: &Cluster) -> (f64, f64) {
+    let metric_sum = |metric| cluster.sum_operator_metrics(metric).expect("metrics");
     (
-        of("getvpn_operator_injection_seconds_count"),
-        of("getvpn_operator_injection_seconds_bucket{le=\"0.0256\""),
+        metric_sum("getvpn_operator_injection_seconds_count"),
+        metric_sum("getvpn_operator_injection_seconds_bucket{le=\"0.0256\""),
     )
 }
 
@@ -159,7 +170,7 @@ fn judged(cluster: &Cluster) -> (f64, f64) {
 /// Like a member, retries on 503, which the endpoint returns while the API server is slow.
 fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
     let service = cluster
-        .json(&["-n", SYSTEM, "service", "getvpn-enrolment"])
+        .json(&["-n", OPERATOR_NAMESPACE, "service", "getvpn-enrolment"])
         .expect("the Service");
     let address = service["spec"]["clusterIP"].as_str().expect("an address");
     // Pass the token in a curl config file, so that it does not appear in the process arguments.
@@ -174,40 +185,38 @@ fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
     .expect("written");
     let data = directory.path().join("body");
     std::fs::write(&data, body).expect("written");
-    Cluster::wait_for("an enrolment response", LIMIT, || {
+    Cluster::wait_for("an enrolment response", TIMEOUT, || {
         let output = cluster
-            .on_machine(NODES[0], "curl")
+            .command_on_machine(NODES[0], "curl")
             .args(["-sk", "-m", "60", "-w", "\n%{http_code}", "--config"])
             .arg(&config)
             .arg("--data-binary")
             .arg(format!("@{}", data.display()))
             .output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let (said, code) = text.rsplit_once('\n').expect("a code");
+        let (response, code) = text.rsplit_once('\n').expect("a code");
         let code: u16 = code.parse()?;
         // curl prints status 0 when it received no response.
-        anyhow::ensure!(![0, 503].contains(&code), "{code}: {said}");
-        Ok(Some((code, said.to_owned())))
+        anyhow::ensure!(![0, 503].contains(&code), "{code}: {response}");
+        Ok(Some((code, response.to_owned())))
     })
     .expect("the enrolment endpoint responds")
 }
 
 /// Creates a Secret with a key server certificate for the group `wan`, issued by a CA that the
 /// operator does not know.
-fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
+fn create_user_certificate_secret(namespace: &Namespace<'_>, secret: &str) {
     let directory = tempfile::tempdir().expect("directory");
     let [chain, key, trust] =
         ["tls.crt", "tls.key", "ca.crt"].map(|file| directory.path().join(file));
-    let authority = Authority::new("authority of the user").expect("a CA");
+    let ca = LabCa::new("authority of the user").expect("a CA");
     let subject = Subject {
         common_name: "key servers".to_owned(),
-        dns_names: vec![format!("wan-ks.{}.keyserver.getvpn", space.name)],
+        dns_names: vec![format!("wan-ks.{}.keyserver.getvpn", namespace.name)],
         addresses: Vec::new(),
     };
-    authority
-        .issue(&subject, &chain, &key)
-        .expect("a certificate");
-    std::fs::write(&trust, authority.certificate()).expect("written");
+    ca.issue(&subject, &chain, &key).expect("a certificate");
+    std::fs::write(&trust, ca.certificate()).expect("written");
     let files = [chain, key, trust].map(|file| format!("--from-file={}", file.display()));
     let mut arguments = vec![
         "create",
@@ -217,32 +226,34 @@ fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
         "--type=kubernetes.io/tls",
     ];
     arguments.extend(files.iter().map(String::as_str));
-    space.kubectl(&arguments).expect("a Secret");
+    namespace.kubectl(&arguments).expect("a Secret");
 }
 
 /// Enrolment must work regardless of who issued the key server certificate. This test uses a
 /// user-provided CA.
 #[test]
 #[ignore = "needs a cluster"]
-fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-enrolment").expect("a namespace");
-    certificate_of_user(&space, "own");
-    let (internal, own) = (
+fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-enrolment").expect("a namespace");
+    create_user_certificate_secret(&namespace, "own");
+    let (internal_issuer, user_issuer) = (
         "{ mode: Certificate }",
         "{ mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }",
     );
-    let group = group("wan", 1);
-    assert!(group.contains(internal), "{group}");
+    let group = group_manifest("wan", 1);
+    assert!(group.contains(internal_issuer), "{group}");
     // With a user-provided CA, the operator requires explicit authorization rules.
     let subjects =
         "identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: ['CN=*'] }";
-    let group = group.replace(internal, own);
+    let group = group.replace(internal_issuer, user_issuer);
     let group = group.replace("identity: Hostname", subjects);
     assert!(group.contains(subjects), "{group}");
-    space.apply(&group).expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
-    space
+    namespace.apply(&group).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
+    namespace
         .apply(&member_pod(
             "chosen",
             "wan",
@@ -253,11 +264,15 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
         .expect("applied");
     let other = member_pod("other", "wan", NODES[0], &["sleep", "86400"], "")
         .replace("part-of: wan", "part-of: other");
-    space.apply(&other).expect("applied");
-    space.pod_ready("chosen", LIMIT).expect("ready");
-    space.pod_ready("other", LIMIT).expect("ready");
+    namespace.apply(&other).expect("applied");
+    namespace
+        .wait_for_pod_ready("chosen", TIMEOUT)
+        .expect("ready");
+    namespace
+        .wait_for_pod_ready("other", TIMEOUT)
+        .expect("ready");
     let token = |pod: &str, audience: &str| {
-        space
+        namespace
             .kubectl(&[
                 "create",
                 "token",
@@ -273,7 +288,7 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
     let request = |name: &str| {
         let key = rcgen::KeyPair::generate().expect("key");
         let parameters =
-            rcgen::CertificateParams::new(vec![format!("{name}.{}.member.getvpn", space.name)])
+            rcgen::CertificateParams::new(vec![format!("{name}.{}.member.getvpn", namespace.name)])
                 .expect("parameters");
         let pem = parameters
             .serialize_request(&key)
@@ -282,19 +297,28 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
             .expect("PEM");
         json!({ "version": "0.1.0", "certificateRequest": pem }).to_string()
     };
-    let ours = "getvpn.dev/enrolment";
+    let enrolment_audience = "getvpn.dev/enrolment";
 
-    let (code, said) = enrol(&cluster, &token("chosen", ours), &request("chosen"));
-    assert_eq!(code, 200, "{said}");
-    assert!(said.contains("BEGIN CERTIFICATE"), "{said}");
+    let (code, response) = enrol(
+        &cluster,
+        &token("chosen", enrolment_audience),
+        &request("chosen"),
+    );
+    assert_eq!(code, 200, "{response}");
+    assert!(response.contains("BEGIN CERTIFICATE"), "{response}");
     for (token, body, expected, reason) in [
         (
-            token("chosen", ours),
+            token("chosen", enrolment_audience),
             request("other"),
             403,
             "CertificateRequest",
         ),
-        (token("other", ours), request("other"), 403, "NotSelected"),
+        (
+            token("other", enrolment_audience),
+            request("other"),
+            403,
+            "NotSelected",
+        ),
         (
             token("chosen", "https://kubernetes.default.svc"),
             request("chosen"),
@@ -308,8 +332,13 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
             "TokenRejected",
         ),
         (
-            space
-                .kubectl(&["create", "token", "default", &format!("--audience={ours}")])
+            namespace
+                .kubectl(&[
+                    "create",
+                    "token",
+                    "default",
+                    &format!("--audience={enrolment_audience}"),
+                ])
                 .expect("a token")
                 .trim()
                 .to_owned(),
@@ -318,9 +347,9 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
             "TokenRejected",
         ),
     ] {
-        let (code, said) = enrol(&cluster, &token, &body);
-        assert_eq!(code, expected, "{reason}: {said}");
-        assert!(said.contains(reason), "{said}");
+        let (code, response) = enrol(&cluster, &token, &body);
+        assert_eq!(code, expected, "{reason}: {response}");
+        assert!(response.contains(reason), "{response}");
     }
     // A pod without a sidecar cannot enrol, even if it has the selected label or is protected by
     // the node agent.
@@ -331,26 +360,28 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
         "other",
         "app.kubernetes.io/part-of=wan",
     ];
-    space.kubectl(&label).expect("labelled");
-    add_on_nodes(&space, "");
+    namespace.kubectl(&label).expect("labelled");
+    add_node_group_member(&namespace, "");
     let on_node = member_pod("on-node", "on-nodes", NODES[1], &["sleep", "86400"], "");
-    space.apply(&on_node).expect("applied");
-    space.pod_ready("on-node", LIMIT).expect("ready");
+    namespace.apply(&on_node).expect("applied");
+    namespace
+        .wait_for_pod_ready("on-node", TIMEOUT)
+        .expect("ready");
     for (pod, reason) in [("on-node", "NotItsNode"), ("other", "NotSelected")] {
-        let (code, said) = enrol(&cluster, &token(pod, ours), &request(pod));
+        let (code, response) = enrol(&cluster, &token(pod, enrolment_audience), &request(pod));
         assert!(
-            code == 403 && said.contains(reason),
-            "{pod}: {code}: {said}"
+            code == 403 && response.contains(reason),
+            "{pod}: {code}: {response}"
         );
     }
-    let late = token("chosen", ours);
-    space
+    let stale_token = token("chosen", enrolment_audience);
+    namespace
         .kubectl(&["delete", "pod", "chosen", "--timeout=300s"])
         .expect("deleted");
     // The API server's pod cache lags behind the deletion, so poll.
-    Cluster::wait_for("the deleted pod's token to be rejected", LIMIT, || {
-        let (code, said) = enrol(&cluster, &late, &request("chosen"));
-        anyhow::ensure!(code == 401, "{code}: {said}");
+    Cluster::wait_for("the deleted pod's token to be rejected", TIMEOUT, || {
+        let (code, response) = enrol(&cluster, &stale_token, &request("chosen"));
+        anyhow::ensure!(code == 401, "{code}: {response}");
         Ok(Some(()))
     })
     .expect("refused");

@@ -7,17 +7,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use e2e::cluster::PodNetwork;
+use e2e::cluster::PodNetns;
 use runtime::lock;
-use testbed::namespace::inside;
+use testbed::namespace::run_in;
 
 const TIMEOUT: Duration = Duration::from_secs(200);
 pub(crate) const PORT: u16 = 8080;
-const INTERVAL: Duration = Duration::from_millis(400);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Echoes on every connection to [`PORT`] until the test ends.
-pub(crate) fn serve(network: &PodNetwork) {
-    let listener = inside(&network.name, || Ok(TcpListener::bind(("::", PORT))));
+pub(crate) fn serve(network: &PodNetns) {
+    let listener = run_in(&network.name, || Ok(TcpListener::bind(("::", PORT))));
     let listener = listener.expect("the pod's network").expect("a server");
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -39,7 +39,7 @@ pub(crate) fn serve(network: &PodNetwork) {
 const MESSAGE_BYTES: usize = 2000;
 
 pub(crate) fn connect(network: &str, to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = inside(network, || Ok(TcpStream::connect(to))).map_err(io::Error::other)??;
+    let stream = run_in(network, || Ok(TcpStream::connect(to))).map_err(io::Error::other)??;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -51,16 +51,16 @@ pub(crate) fn request(mut stream: &TcpStream) -> io::Result<()> {
 }
 
 #[derive(Debug, Default)]
-struct Results {
+struct LoadStats {
     requests: usize,
-    longest: Duration,
+    max_latency: Duration,
     errors: Vec<String>,
 }
 
 /// A set of TCP clients that send requests until it is dropped.
 #[derive(Default)]
 pub(crate) struct Load {
-    results: Arc<Mutex<Results>>,
+    results: Arc<Mutex<LoadStats>>,
     /// One channel per client. A client that receives a `Sender` makes a request and then drops the
     /// `Sender` to signal completion.
     clients: Vec<mpsc::Sender<mpsc::Sender<()>>>,
@@ -69,16 +69,20 @@ pub(crate) struct Load {
 impl Load {
     /// Adds a client with one long-lived connection. An idle client sends requests only during
     /// [`Self::check`].
-    pub(crate) fn keep_open(&mut self, from: &PodNetwork, to: SocketAddr, is_idle: bool) {
+    pub(crate) fn add_persistent_client(&mut self, from: &PodNetns, to: SocketAddr, is_idle: bool) {
         let stream = connect(&from.name, to).expect("connected");
-        let interval = if is_idle { Duration::MAX } else { INTERVAL };
+        let interval = if is_idle {
+            Duration::MAX
+        } else {
+            REQUEST_INTERVAL
+        };
         self.spawn(format!("{stream:?}"), interval, move || request(&stream));
     }
 
     /// Adds a client that opens a new connection for each request.
-    pub(crate) fn reconnect(&mut self, from: &PodNetwork, to: SocketAddr) {
+    pub(crate) fn add_reconnecting_client(&mut self, from: &PodNetns, to: SocketAddr) {
         let network = from.name.clone();
-        self.spawn(format!("{network} to {to}"), INTERVAL, move || {
+        self.spawn(format!("{network} to {to}"), REQUEST_INTERVAL, move || {
             request(&connect(&network, to)?)
         });
     }
@@ -99,7 +103,7 @@ impl Load {
                 let result = request();
                 let mut results = lock(&results);
                 results.requests += 1;
-                results.longest = results.longest.max(started.elapsed());
+                results.max_latency = results.max_latency.max(started.elapsed());
                 if let Err(error) = result {
                     return results.errors.push(format!("{name}: {error}"));
                 }

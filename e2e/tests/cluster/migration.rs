@@ -4,14 +4,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, Seen, group, member_pod};
+use e2e::cluster::{
+    Cluster, ClusterCapture, Namespace, PacketCounts, PodNetns, group_manifest, member_pod,
+};
 use serde_json::Value;
 
 use crate::command_line::Plugin;
 use crate::load::{self, Load};
 use crate::{NODES, gateway};
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 /// Names of the GroupMembers. The pods of each GroupMember migrate together.
 const BATCHES: [&str; 3] = ["first", "second", "third"];
 /// Pod names with their batches. Only the first batch has several pods, because ten pods would
@@ -24,16 +26,16 @@ const PODS: [(&str, &str); 5] = [
     ("third-0", "third"),
 ];
 /// Maximum duration of the UDP streams, in seconds. The test stops them when the migration is done.
-const TALK_SECONDS: &str = "3600";
+const MAX_STREAM_SECONDS: &str = "3600";
 
-fn pods_of(batch: &str) -> impl Iterator<Item = &'static str> {
+fn pods_in_batch(batch: &str) -> impl Iterator<Item = &'static str> {
     PODS.into_iter()
-        .filter(move |(_, of)| *of == batch)
+        .filter(move |(_, pod_batch)| *pod_batch == batch)
         .map(|(pod, _)| pod)
 }
 
 /// Returns the GroupMember manifest for one batch.
-fn batch(name: &str, direction: &str) -> String {
+fn batch_manifest(name: &str, direction: &str) -> String {
     format!(
         "---
 apiVersion: getvpn.dev/v1alpha1
@@ -48,8 +50,8 @@ spec:
 }
 
 /// Returns the manifest of a `ReceiveOnly` group with its rule but without a GroupMember.
-fn receiving_group() -> String {
-    let text = group("wan", 1);
+fn receive_only_group() -> String {
+    let text = group_manifest("wan", 1);
     let member = text.rfind("---").expect("a GroupMember at the end");
     let head = text.get(..member).expect("a text");
     head.replace(
@@ -59,45 +61,51 @@ fn receiving_group() -> String {
 }
 
 /// The access list action that a member reports when it requires encryption.
-const ENCRYPTED: &str = "encrypt";
-const OPTIONAL: &str = "encrypt, accept clear";
+const ACTION_ENCRYPT: &str = "encrypt";
+const ACTION_INBOUND_OPTIONAL: &str = "encrypt, accept clear";
 
 /// Waits until the member in `pod` applies `action` to the group's traffic.
-fn enforces(space: &Namespace<'_>, pod: &str, wanted: &str) {
-    Cluster::wait_for(&format!("{pod} to {wanted}"), LIMIT, || {
-        let state = space.member_state(pod)?;
+fn wait_for_action(namespace: &Namespace<'_>, pod: &str, action: &str) {
+    Cluster::wait_for(&format!("{pod} to {action}"), TIMEOUT, || {
+        let state = namespace.member_state(pod)?;
         let mut entries = state["accessList"].as_array().into_iter().flatten();
-        let groups = entries.any(|entry| entry["origin"] != "local" && entry["action"] == wanted);
-        Ok(groups.then_some(()))
+        let is_applied =
+            entries.any(|entry| entry["origin"] != "local" && entry["action"] == action);
+        Ok(is_applied.then_some(()))
     })
     .expect("the member applies the action");
 }
 
 /// Returns the number of packets that the member in `pod` has encrypted and sent.
-fn sent(space: &Namespace<'_>, pod: &str) -> u64 {
-    let state = space.member_state(pod).expect("its state");
+fn packets_sent(namespace: &Namespace<'_>, pod: &str) -> u64 {
+    let state = namespace.member_state(pod).expect("its state");
     state["packets"]["sent"].as_u64().expect("a count")
 }
 
 /// Waits until the batch's GroupMember has `direction` and its up-to-date status reports all pods
 /// as healthy.
-fn shown(space: &Namespace<'_>, name: &str, direction: &str) {
-    let all = pods_of(name).count();
+fn wait_for_batch_status(namespace: &Namespace<'_>, name: &str, direction: &str) {
+    let all = pods_in_batch(name).count();
     let summary = format!("{all}/{all}");
-    Cluster::wait_for(&format!("{name} to be shown as {direction}"), LIMIT, || {
-        let member = space.json(&["groupmember", name])?;
-        let current = member["status"]["observedGeneration"] == member["metadata"]["generation"];
-        let whole = member["status"]["pods"]["summary"] == summary;
-        Ok((current && whole && member["spec"]["direction"] == direction).then_some(()))
-    })
+    Cluster::wait_for(
+        &format!("{name} to be shown as {direction}"),
+        TIMEOUT,
+        || {
+            let member = namespace.json(&["groupmember", name])?;
+            let current =
+                member["status"]["observedGeneration"] == member["metadata"]["generation"];
+            let all_ready = member["status"]["pods"]["summary"] == summary;
+            Ok((current && all_ready && member["spec"]["direction"] == direction).then_some(()))
+        },
+    )
     .expect("shown");
 }
 
 /// A guard that stops the pods' UDP streams when dropped. Without it, a failed test would hang
 /// waiting for the streams.
-struct Talk<'a>(&'a Namespace<'a>);
+struct StopStreamsOnDrop<'a>(&'a Namespace<'a>);
 
-impl Drop for Talk<'_> {
+impl Drop for StopStreamsOnDrop<'_> {
     fn drop(&mut self) {
         let (cluster, name) = (self.0.cluster, &self.0.name);
         for (pod, _) in PODS {
@@ -110,31 +118,37 @@ impl Drop for Talk<'_> {
 
 /// Captures traffic between `addresses` until `is_done` returns true. Returns the ESP and plaintext
 /// packet counts.
-fn look(cluster: &Cluster, addresses: &[IpAddr], enough: impl Fn(&Seen) -> bool) -> (u64, u64) {
-    let watch = ClusterWatch::start(cluster, &*NODES).expect("captures");
-    watch.protect(addresses.iter().copied());
-    Cluster::wait_for("packets to pass", LIMIT, || {
-        let seen = watch.so_far();
-        anyhow::ensure!(enough(&seen), "{seen:?}");
+fn capture_until(
+    cluster: &Cluster,
+    addresses: &[IpAddr],
+    is_done: impl Fn(&PacketCounts) -> bool,
+) -> (u64, u64) {
+    let watch = ClusterCapture::start(cluster, &*NODES).expect("captures");
+    watch.add_members(addresses.iter().copied());
+    Cluster::wait_for("packets to pass", TIMEOUT, || {
+        let captured = watch.counts();
+        anyhow::ensure!(is_done(&captured), "{captured:?}");
         Ok(Some(()))
     })
     .expect("passed");
-    let seen = watch.finish().expect("a complete capture");
-    (seen.esp, seen.clear)
+    let captured = watch.finish().expect("a complete capture");
+    (captured.esp, captured.plaintext)
 }
 
 // GET VPN rows 180, 191, 192
 #[test]
 #[ignore = "needs a cluster"]
-fn a_clear_network_is_encrypted_batch_by_batch_and_back_without_a_lost_packet() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-migration").expect("a namespace");
-    let mut text = receiving_group();
+fn migrates_to_encryption_in_batches_and_back_without_packet_loss() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-migration").expect("a namespace");
+    let mut text = receive_only_group();
     for name in BATCHES {
-        text += &batch(name, "Inherit");
+        text += &batch_manifest(name, "Inherit");
     }
-    space.apply(&text).expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
+    namespace.apply(&text).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
     for (number, (name, batch)) in PODS.iter().enumerate() {
         let pod = member_pod(
             name,
@@ -143,31 +157,31 @@ fn a_clear_network_is_encrypted_batch_by_batch_and_back_without_a_lost_packet() 
             &["probe", "udp-serve", "9000"],
             "",
         );
-        space.apply(&pod).expect("applied");
+        namespace.apply(&pod).expect("applied");
     }
-    let addresses = PODS.map(|(pod, _)| space.pod_ready(pod, LIMIT).expect("ready"));
+    let addresses = PODS.map(|(pod, _)| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
     let results: Vec<Value> = std::thread::scope(|scope| {
-        let talking: Vec<_> = PODS
+        let streams: Vec<_> = PODS
             .iter()
             .enumerate()
             .map(|(number, (pod, _))| {
                 let to = format!("{}:9000", addresses[(number + 1) % PODS.len()]);
-                let (cluster, space) = (&cluster, &space);
+                let (cluster, namespace) = (&cluster, &namespace);
                 scope.spawn(move || {
-                    let words = ["probe", "udp-stream", &to, "100", TALK_SECONDS];
+                    let command = ["probe", "udp-stream", &to, "100", MAX_STREAM_SECONDS];
                     let text = cluster
-                        .exec(&space.name, pod, "main", &words)
+                        .exec(&namespace.name, pod, "main", &command)
                         .expect("a stream");
                     serde_json::from_str(&text).expect("JSON")
                 })
             })
             .collect();
-        let talk = Talk(&space);
-        walk(&cluster, &space, &addresses);
-        drop(talk);
-        talking
+        let stop_streams = StopStreamsOnDrop(&namespace);
+        migrate_and_roll_back(&cluster, &namespace, &addresses);
+        drop(stop_streams);
+        streams
             .into_iter()
-            .map(|one| one.join().expect("no panic"))
+            .map(|stream| stream.join().expect("no panic"))
             .collect()
     });
     for ((pod, _), result) in PODS.iter().zip(&results) {
@@ -178,36 +192,42 @@ fn a_clear_network_is_encrypted_batch_by_batch_and_back_without_a_lost_packet() 
 
 /// Migrates all batches to encryption and then the first batch back to plaintext, while traffic
 /// flows.
-fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
+fn migrate_and_roll_back(cluster: &Cluster, namespace: &Namespace<'_>, addresses: &[IpAddr]) {
     let patch = |kind: &str, name: &str, direction: &str| {
         let patch = format!("{{\"spec\":{{\"direction\":\"{direction}\"}}}}");
-        space
+        namespace
             .kubectl(&["patch", kind, name, "--type=merge", "-p", &patch])
             .expect("patched");
     };
     for (number, name) in BATCHES.iter().enumerate() {
-        for pod in pods_of(name) {
-            assert_eq!(sent(space, pod), 0, "{pod} does not encrypt yet");
+        for pod in pods_in_batch(name) {
+            assert_eq!(
+                packets_sent(namespace, pod),
+                0,
+                "{pod} does not encrypt yet"
+            );
         }
         patch("groupmember", name, "InboundOptional");
         // This batch now encrypts. Later batches still send plaintext, and every member accepts
         // both.
-        let others_send_clear = number + 1 < BATCHES.len();
-        let (esp, clear) = look(cluster, addresses, |seen| {
-            let clear = seen.clear > 50 || !others_send_clear;
-            seen.esp > 50 && clear && pods_of(name).all(|pod| sent(space, pod) > 100)
+        let others_send_plaintext = number + 1 < BATCHES.len();
+        let (esp, plaintext) = capture_until(cluster, addresses, |captured| {
+            let plaintext = captured.plaintext > 50 || !others_send_plaintext;
+            captured.esp > 50
+                && plaintext
+                && pods_in_batch(name).all(|pod| packets_sent(namespace, pod) > 100)
         });
         println!(
-            "{} of 3 batches: {esp} ESP, {clear} unencrypted",
+            "{} of 3 batches: {esp} ESP, {plaintext} unencrypted",
             number + 1
         );
         // The GroupMember statuses show the progress of the migration.
-        shown(space, name, "InboundOptional");
+        wait_for_batch_status(namespace, name, "InboundOptional");
         for later in BATCHES.iter().skip(number + 1) {
-            for pod in pods_of(later) {
-                assert_eq!(sent(space, pod), 0, "{pod} sends unencrypted");
+            for pod in pods_in_batch(later) {
+                assert_eq!(packets_sent(namespace, pod), 0, "{pod} sends unencrypted");
             }
-            shown(space, later, "Inherit");
+            wait_for_batch_status(namespace, later, "Inherit");
         }
     }
     // All members now encrypt, so they can stop accepting plaintext in any order.
@@ -215,42 +235,45 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
         patch("groupmember", name, "Bidirectional");
     }
     for (pod, _) in PODS {
-        enforces(space, pod, ENCRYPTED);
+        wait_for_action(namespace, pod, ACTION_ENCRYPT);
     }
     patch("getvpngroup", "wan", "Bidirectional");
-    let from = PODS.map(|(pod, _)| sent(space, pod));
-    let (esp, clear) = look(cluster, addresses, |seen| {
-        let mut pods = PODS.into_iter().zip(from);
-        seen.esp > 1_000 && pods.all(|((pod, _), from)| sent(space, pod) > from + 200)
+    let sent_before = PODS.map(|(pod, _)| packets_sent(namespace, pod));
+    let (esp, plaintext) = capture_until(cluster, addresses, |captured| {
+        let mut pods = PODS.into_iter().zip(sent_before);
+        captured.esp > 1_000
+            && pods.all(|((pod, _), sent_before)| packets_sent(namespace, pod) > sent_before + 200)
     });
-    println!("all: {esp} ESP, {clear} unencrypted");
-    assert_eq!(clear, 0, "unencrypted protected traffic");
+    println!("all: {esp} ESP, {plaintext} unencrypted");
+    assert_eq!(plaintext, 0, "unencrypted protected traffic");
     // Roll back. Once all members accept plaintext again, the first batch stops encrypting.
     for name in BATCHES {
         patch("groupmember", name, "InboundOptional");
     }
     for (pod, _) in PODS {
-        enforces(space, pod, OPTIONAL);
+        wait_for_action(namespace, pod, ACTION_INBOUND_OPTIONAL);
     }
     patch("groupmember", BATCHES[0], "InboundOnly");
-    let (esp, clear) = look(cluster, addresses, |seen| seen.clear > 50 && seen.esp > 50);
-    println!("one batch back: {esp} ESP, {clear} unencrypted");
+    let (esp, plaintext) = capture_until(cluster, addresses, |captured| {
+        captured.plaintext > 50 && captured.esp > 50
+    });
+    println!("one batch back: {esp} ESP, {plaintext} unencrypted");
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_networks() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-migration-site").expect("a namespace");
+fn operator_migrates_gateway_and_pod_under_cidr_rule() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-migration-site").expect("a namespace");
     let migration = "identity: Hostname\n  migration: { holdSeconds: 3600 }\n  traffic: { activationDelaySeconds: 2 }\n";
-    space.apply(gateway::GATEWAY).expect("applied");
-    space
-        .apply(&group("wan", 1).replace("identity: Hostname\n", migration))
+    namespace.apply(gateway::GATEWAY_MANIFEST).expect("applied");
+    namespace
+        .apply(&group_manifest("wan", 1).replace("identity: Hostname\n", migration))
         .expect("applied");
     let wait_for = |kind: &str, message: &str| {
-        Cluster::wait_for(message, LIMIT, || {
+        Cluster::wait_for(message, TIMEOUT, || {
             let path = format!("jsonpath={{.status.conditions[?(@.type=='{kind}')].message}}");
-            let found = space.kubectl(&["get", "getvpngroup", "wan", "-o", &path])?;
+            let found = namespace.kubectl(&["get", "getvpngroup", "wan", "-o", &path])?;
             anyhow::ensure!(found.contains(message), "{found}");
             Ok(Some(()))
         })
@@ -258,7 +281,7 @@ fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_netwo
     };
     let patch = |spec: &str| {
         let patch = format!("{{\"spec\":{spec}}}");
-        space
+        namespace
             .kubectl(&["patch", "getvpngroup", "wan", "--type=merge", "-p", &patch])
             .expect("patched");
     };
@@ -267,30 +290,33 @@ fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_netwo
         "InboundOnly: GroupMembers are not registered: `e2e-migration-site/edge`",
     );
     patch(r#"{"migration":{"mode":"Paused"}}"#);
-    space
+    namespace
         .apply(&member_pod("web", "wan", NODES[1], &["sleep", "3600"], ""))
         .expect("applied");
     let files = tempfile::tempdir().expect("a directory");
-    Plugin::new(&space).succeeds(&[
+    Plugin::new(&namespace).run_until_ok(&[
         "member",
         "certificate",
         "edge",
         "--directory",
         &files.path().display().to_string(),
     ]);
-    gateway::start(&space, files.path());
-    let addresses = ["machine", "web"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
+    gateway::start(&namespace, files.path());
+    let addresses =
+        ["machine", "web"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
     let [machine, web] = ["machine", "web"]
-        .map(|pod| PodNetwork::of(&cluster, &space.name, pod).expect("its network"));
+        .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("its network"));
     load::serve(&web);
     let mut load = Load::default();
-    load.keep_open(&machine, (addresses[1], load::PORT).into(), false);
-    load.reconnect(&machine, (addresses[1], load::PORT).into());
+    load.add_persistent_client(&machine, (addresses[1], load::PORT).into(), false);
+    load.add_reconnecting_client(&machine, (addresses[1], load::PORT).into());
     let is_encrypted = || {
-        let (esp, clear) = look(&cluster, &addresses, |seen| seen.esp + seen.clear > 20);
+        let (esp, plaintext) = capture_until(&cluster, &addresses, |captured| {
+            captured.esp + captured.plaintext > 20
+        });
         assert!(
-            esp == 0 || clear == 0,
-            "{esp} encrypted, {clear} unencrypted"
+            esp == 0 || plaintext == 0,
+            "{esp} encrypted, {plaintext} unencrypted"
         );
         esp > 0
     };
@@ -298,15 +324,15 @@ fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_netwo
     assert!(!is_encrypted());
     patch(r#"{"migration":{"mode":"Automatic"}}"#);
     wait_for("Migrated", "InboundOptional: watching");
-    enforces(&space, "web", OPTIONAL);
+    wait_for_action(&namespace, "web", ACTION_INBOUND_OPTIONAL);
     assert!(is_encrypted());
     patch(r#"{"migration":{"holdSeconds":1}}"#);
     wait_for("Migrated", "members are at Bidirectional");
-    enforces(&space, "web", ENCRYPTED);
+    wait_for_action(&namespace, "web", ACTION_ENCRYPT);
     patch(r#"{"direction":"ReceiveOnly"}"#);
     wait_for("Migrated", "members are at InboundOnly");
     assert!(!is_encrypted());
     load.check("migration and rollback");
-    let drops = &space.member_state("web").expect("its state")["guard"]["drops"];
+    let drops = &namespace.member_state("web").expect("its state")["guard"]["drops"];
     assert_eq!(drops["clear_inbound"], 0, "{drops}");
 }

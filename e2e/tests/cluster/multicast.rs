@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod, pod_network};
+use e2e::cluster::{Cluster, ClusterCapture, Namespace, group_manifest, member_pod, pod_network};
 
 use crate::NODES;
-use crate::node_members::{add_on_nodes, placed};
+use crate::node_members::{add_node_group_member, group_label_for_node};
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 /// The multicast group address of the test stream.
-const STREAM: &str = "239.1.1.1";
+const MULTICAST_ADDRESS: &str = "239.1.1.1";
 
 #[test]
 #[ignore = "needs a cluster"]
-fn multicast_reaches_members_on_every_node_by_copies() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-multicast").expect("a namespace");
-    let text = group("wan", 1)
+fn head_end_replication_reaches_members_on_every_node() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-multicast").expect("a namespace");
+    let text = group_manifest("wan", 1)
         .replace(
             "identity: Hostname\n",
             "identity: Hostname\n  multicastDelivery: HeadEndReplication\n",
@@ -28,50 +28,55 @@ fn multicast_reaches_members_on_every_node_by_copies() {
                 pod_network()
             ),
         );
-    space.apply(&text).expect("applied");
-    add_on_nodes(&space, "");
-    let receive = ["probe", "multicast-count", STREAM, "9000", "100"];
+    namespace.apply(&text).expect("applied");
+    add_node_group_member(&namespace, "");
+    let receive = ["probe", "multicast-count", MULTICAST_ADDRESS, "9000", "100"];
     for (name, node) in [("near", NODES[0]), ("far", NODES[1])] {
-        let pod = member_pod(name, placed(node), node, &receive, "");
+        let pod = member_pod(name, group_label_for_node(node), node, &receive, "");
         // The receiver exits after it has received enough packets, and must not be restarted.
         let pod = pod.replace("spec:\n", "spec:\n  restartPolicy: Never\n");
-        space.apply(&pod).expect("applied");
+        namespace.apply(&pod).expect("applied");
     }
     let sender = member_pod("sender", "wan", NODES[0], &["sleep", "86400"], "");
-    space.apply(&sender).expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
-    let addresses =
-        ["near", "far", "sender"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect(addresses);
-    let to = format!("{STREAM}:9000");
+    namespace.apply(&sender).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
+    let addresses = ["near", "far", "sender"]
+        .map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members(addresses);
+    let to = format!("{MULTICAST_ADDRESS}:9000");
     let stream = ["probe", "multicast-stream", &to, "50", "900"];
-    let send = |program: &[&str]| cluster.exec(&space.name, "sender", "main", program);
-    let heard = std::thread::scope(|scope| {
+    let send = |command: &[&str]| cluster.exec(&namespace.name, "sender", "main", command);
+    let receiver_logs = std::thread::scope(|scope| {
         let sending = scope.spawn(|| send(&stream));
         // The operator sends the receiver list to the sender some time after the receivers are
         // ready.
-        let heard = Cluster::wait_for("both pods to receive the stream", LIMIT, || {
+        let receiver_logs = Cluster::wait_for("both pods to receive the stream", TIMEOUT, || {
             let [near, far] =
-                ["near", "far"].map(|pod| space.kubectl(&["logs", pod, "-c", "main"]));
+                ["near", "far"].map(|pod| namespace.kubectl(&["logs", pod, "-c", "main"]));
             let logs = [near?, far?];
-            let whole = logs.iter().all(|log| log.contains("\"different\":"));
-            Ok(whole.then_some(logs))
+            let complete = logs.iter().all(|log| log.contains("\"different\":"));
+            Ok(complete.then_some(logs))
         });
         // Stop the sender even if reception failed, because the scope waits for the sender thread.
         send(&["touch", "/tmp/enough"]).expect("the sender is stopped");
         sending.join().expect("no panic").expect("sent");
-        heard
+        receiver_logs
     });
     for (pod, log) in ["near", "far"]
         .iter()
-        .zip(heard.expect("both pods receive the stream"))
+        .zip(receiver_logs.expect("both pods receive the stream"))
     {
         println!("{pod}: {}", log.trim());
         assert!(log.contains("\"repeated\":0"), "{pod}: {log}");
     }
-    let seen = watch.finish().expect("a complete capture");
-    println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
-    assert!(seen.esp > 200, "{seen:?}");
-    assert_eq!(seen.clear, 0, "{seen:?}");
+    let captured = watch.finish().expect("a complete capture");
+    println!(
+        "{} ESP packets, {} unencrypted",
+        captured.esp, captured.plaintext
+    );
+    assert!(captured.esp > 200, "{captured:?}");
+    assert_eq!(captured.plaintext, 0, "{captured:?}");
 }

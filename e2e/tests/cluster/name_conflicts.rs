@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, group};
+use e2e::cluster::{Cluster, Namespace, group_manifest};
 use operator_core::labels;
 use serde_json::Value;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// A user's TLS Secret and ConfigMap whose names conflict with objects of the group `news`. The
 /// base64 contents are arbitrary.
-const THEIRS: &str = "apiVersion: v1
+const CONFLICTING_OBJECTS: &str = "apiVersion: v1
 kind: Secret
 metadata: { name: news-admin }
 type: kubernetes.io/tls
@@ -22,27 +22,32 @@ metadata: { name: news-ks }
 data: { a: b }
 ";
 
-fn theirs(space: &Namespace<'_>) -> [Value; 2] {
-    [["secret", "news-admin"], ["configmap", "news-ks"]]
-        .map(|object| space.json(&object).expect("the conflicting object exists"))
+fn get_conflicting_objects(namespace: &Namespace<'_>) -> [Value; 2] {
+    [["secret", "news-admin"], ["configmap", "news-ks"]].map(|object| {
+        namespace
+            .json(&object)
+            .expect("the conflicting object exists")
+    })
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_group_leaves_objects_of_others_alone_and_is_ready_once_its_names_are_free() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-foreign-objects").expect("a namespace");
-    space.apply(THEIRS).expect("applied");
-    let before = theirs(&space);
+fn group_leaves_unowned_objects_alone_and_is_ready_once_names_are_free() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-foreign-objects").expect("a namespace");
+    namespace.apply(CONFLICTING_OBJECTS).expect("applied");
+    let before = get_conflicting_objects(&namespace);
 
-    space.apply(&group("news", 1)).expect("applied");
-    Cluster::wait_for("the condition that names both", LIMIT, || {
-        let object = space.json(&["getvpngroup", "news"])?;
+    namespace
+        .apply(&group_manifest("news", 1))
+        .expect("applied");
+    Cluster::wait_for("the condition that names both", TIMEOUT, || {
+        let object = namespace.json(&["getvpngroup", "news"])?;
         let conditions = object["status"]["conditions"].as_array();
         let stalled = conditions
             .into_iter()
             .flatten()
-            .find(|one| one["type"] == "Stalled" && one["reason"] == "NameTaken");
+            .find(|condition| condition["type"] == "Stalled" && condition["reason"] == "NameTaken");
         let message = stalled.and_then(|stalled| stalled["message"].as_str());
         let names = ["Secret `news-admin`", "ConfigMap `news-ks`"];
         Ok(message
@@ -50,29 +55,31 @@ fn a_group_leaves_objects_of_others_alone_and_is_ready_once_its_names_are_free()
             .map(drop))
     })
     .expect("the group reports the name conflict");
-    assert_eq!(theirs(&space), before);
+    assert_eq!(get_conflicting_objects(&namespace), before);
 
     // The group's own Service is deleted with the group, which shows that garbage collection has
     // run.
-    space
+    namespace
         .json(&["service", "news-ks"])
         .expect("the group's Service exists");
-    space
+    namespace
         .kubectl(&["delete", "getvpngroup", "news", "--timeout=120s"])
         .expect("deleted");
-    space
+    namespace
         .kubectl(&["wait", "--for=delete", "service/news-ks", "--timeout=120s"])
         .expect("gone");
-    assert_eq!(theirs(&space), before);
+    assert_eq!(get_conflicting_objects(&namespace), before);
 
-    space.apply(&group("news", 1)).expect("applied");
-    space
+    namespace
+        .apply(&group_manifest("news", 1))
+        .expect("applied");
+    namespace
         .kubectl(&["delete", "secret/news-admin", "configmap/news-ks"])
         .expect("deleted");
-    space
-        .group_ready("news", LIMIT)
+    namespace
+        .wait_for_group_ready("news", TIMEOUT)
         .expect("the names are free");
-    for object in theirs(&space) {
+    for object in get_conflicting_objects(&namespace) {
         assert_eq!(object["metadata"]["labels"][labels::GROUP], "news");
     }
 }

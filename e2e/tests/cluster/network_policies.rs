@@ -6,20 +6,20 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use e2e::cluster::{Cluster, Namespace, PodNetwork, group, member_pod};
+use e2e::cluster::{Cluster, Namespace, PodNetns, group_manifest, member_pod};
 use serde_json::{Value, json};
-use testbed::namespace::inside;
+use testbed::namespace::run_in;
 
 use crate::NODES;
-use crate::node_members::{add_on_nodes, placed};
+use crate::node_members::{add_node_group_member, group_label_for_node};
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 /// Timeout for one response. Connections that are expected to succeed are retried.
-const ANSWER: Duration = Duration::from_millis(400);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Environment variable for validating the test cases themselves. If it is set, the pods join no
 /// group, and you must run a third-party NetworkPolicy controller on the nodes.
-const UNENCRYPTED: &str = "GETVPN_POLICIES_UNENCRYPTED";
+const UNENCRYPTED_ENV_VAR: &str = "GETVPN_POLICIES_UNENCRYPTED";
 
 /// Test cases: NetworkPolicies and the connections that they allow. Each connection is tried via
 /// the pod IP, a cluster IP and a node port.
@@ -28,32 +28,32 @@ const CASES: &str = include_str!("../../../operator/core/tests/network-policies.
 #[derive(Clone)]
 struct Connection {
     letter: char,
-    from: String,
-    to: SocketAddr,
+    source_netns: String,
+    destination: SocketAddr,
     udp: bool,
 }
 
 /// Starts a TCP or UDP echo server on `port` in a pod's network namespace.
-fn serve(network: &str, port: u16, udp: bool) {
-    let at = (Ipv4Addr::UNSPECIFIED, port);
+fn spawn_echo_server(network: &str, port: u16, udp: bool) {
+    let bind_address = (Ipv4Addr::UNSPECIFIED, port);
     if udp {
-        let socket = inside(network, || Ok(UdpSocket::bind(at))).expect("inside");
+        let socket = run_in(network, || Ok(UdpSocket::bind(bind_address))).expect("inside");
         let socket = socket.expect("a free port");
         std::thread::spawn(move || {
-            let mut room = [0; 64];
-            while let Ok((length, from)) = socket.recv_from(&mut room) {
-                let _ = socket.send_to(&room[..length], from);
+            let mut buffer = [0; 64];
+            while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+                let _ = socket.send_to(&buffer[..length], from);
             }
         });
         return;
     }
-    let listener = inside(network, || Ok(TcpListener::bind(at))).expect("inside");
+    let listener = run_in(network, || Ok(TcpListener::bind(bind_address))).expect("inside");
     let listener = listener.expect("a free port");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
-                let mut octet = [0];
-                while stream.read_exact(&mut octet).is_ok() && stream.write_all(&octet).is_ok() {}
+                let mut byte = [0];
+                while stream.read_exact(&mut byte).is_ok() && stream.write_all(&byte).is_ok() {}
             });
         }
     });
@@ -61,8 +61,8 @@ fn serve(network: &str, port: u16, udp: bool) {
 
 /// Exposes a port of the pod `to`, and returns the cluster IP and the node port at which the pod
 /// `from` reaches it.
-fn through_service(
-    space: &Namespace<'_>,
+fn expose_service(
+    namespace: &Namespace<'_>,
     (from, to): (&str, &str),
     protocol: &str,
     port: u16,
@@ -70,9 +70,9 @@ fn through_service(
     let name = format!("{to}-{protocol}-{port}").to_lowercase();
     let spec = json!({ "type": "NodePort", "selector": { "app": to }, "ports": [{ "protocol": protocol, "port": port }] });
     let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
-    space.apply(&service.to_string()).expect("applied");
-    let service = space.json(&["service", &name]).expect("the Service");
-    let client = space.json(&["pod", from]).expect("the pod");
+    namespace.apply(&service.to_string()).expect("applied");
+    let service = namespace.json(&["service", &name]).expect("the Service");
+    let client = namespace.json(&["pod", from]).expect("the pod");
     let socket = |address: &Value, port: &Value| {
         let address = address.as_str().expect("an address");
         format!("{address}:{port}")
@@ -86,71 +86,79 @@ fn through_service(
     ]
 }
 
-fn answered(connection: &Connection) -> bool {
-    let ask = || {
+fn is_reachable(connection: &Connection) -> bool {
+    let probe = || {
         if connection.udp {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-            socket.set_read_timeout(Some(ANSWER))?;
+            socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
             // The send fails immediately if the local firewall drops the packet.
-            socket.send_to(b"?", connection.to)?;
+            socket.send_to(b"?", connection.destination)?;
             return socket.recv(&mut [0; 8]).map(drop);
         }
-        let mut stream = TcpStream::connect_timeout(&connection.to, ANSWER)?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        let mut stream = TcpStream::connect_timeout(&connection.destination, RESPONSE_TIMEOUT)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(b"?")?;
         stream.read_exact(&mut [0])
     };
-    inside(&connection.from, || Ok(ask().is_ok())).expect("inside")
+    run_in(&connection.source_netns, || Ok(probe().is_ok())).expect("inside")
 }
 
-fn passing(connections: &[Connection]) -> String {
+fn reachable_letters(connections: &[Connection]) -> String {
     std::thread::scope(|scope| {
-        let asked = connections
+        let probes = connections
             .iter()
-            .map(|it| (it.letter, scope.spawn(|| answered(it))));
-        let asked: Vec<_> = asked.collect();
-        let passing = asked
+            .map(|it| (it.letter, scope.spawn(|| is_reachable(it))));
+        let probes: Vec<_> = probes.collect();
+        let passing = probes
             .into_iter()
-            .filter_map(|(letter, answer)| answer.join().expect("no panic").then_some(letter));
+            .filter_map(|(letter, handle)| handle.join().expect("no panic").then_some(letter));
         passing.collect()
     })
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
+fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
     let matrix: Value = serde_saphyr::from_str(CASES).expect("the cases");
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-policies").expect("a namespace");
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-policies").expect("a namespace");
     cluster
-        .kubectl(&["label", "namespace", &space.name, "team=a"])
+        .kubectl(&["label", "namespace", &namespace.name, "team=a"])
         .expect("labelled");
-    if std::env::var_os(UNENCRYPTED).is_none() {
+    if std::env::var_os(UNENCRYPTED_ENV_VAR).is_none() {
         let enforce = "  networkPolicies: Enforce\n";
-        space.apply(&(group("wan", 1) + enforce)).expect("applied");
-        add_on_nodes(&space, enforce);
+        namespace
+            .apply(&(group_manifest("wan", 1) + enforce))
+            .expect("applied");
+        add_node_group_member(&namespace, enforce);
     }
     let pods = matrix["pods"].as_object().expect("pods");
-    for ((name, facts), node) in pods.iter().zip(NODES.iter().cycle()) {
-        let ports = facts["ports"].as_object().expect("ports").iter();
+    for ((name, pod_spec), node) in pods.iter().zip(NODES.iter().cycle()) {
+        let ports = pod_spec["ports"].as_object().expect("ports").iter();
         let ports: Vec<Value> = ports
             .map(|(name, port)| json!({ "name": name, "containerPort": port }))
             .collect();
         let ports = format!("ports: {}\n", Value::from(ports));
-        let pod = member_pod(name, placed(node), node, &["sleep", "86400"], &ports);
-        space.apply(&pod).expect("applied");
-        if let Some(tier) = facts["labels"]["tier"].as_str() {
+        let pod = member_pod(
+            name,
+            group_label_for_node(node),
+            node,
+            &["sleep", "86400"],
+            &ports,
+        );
+        namespace.apply(&pod).expect("applied");
+        if let Some(tier) = pod_spec["labels"]["tier"].as_str() {
             let label = format!("tier={tier}");
-            space
+            namespace
                 .kubectl(&["label", "pod", name, &label])
                 .expect("labelled");
         }
     }
-    let addresses: BTreeMap<&str, (IpAddr, PodNetwork)> = pods
+    let addresses: BTreeMap<&str, (IpAddr, PodNetns)> = pods
         .keys()
         .map(|name| {
-            let address = space.pod_ready(name, LIMIT).expect("ready");
-            let network = PodNetwork::of(&cluster, &space.name, name).expect("its network");
+            let address = namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready");
+            let network = PodNetns::attach(&cluster, &namespace.name, name).expect("its network");
             (name.as_str(), (address, network))
         })
         .collect();
@@ -169,40 +177,42 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         let (address, network) = addresses.get(to)?;
         let (port, udp) = (port.parse().expect("a port"), protocol == "UDP");
         if served.insert((to.to_owned(), port, udp)) {
-            serve(&network.name, port, udp);
+            spawn_echo_server(&network.name, port, udp);
         }
         let letter = letter.chars().next()?;
-        let [cluster_ip, node_port] = through_service(&space, (words[0], to), protocol, port);
+        let [cluster_ip, node_port] = expose_service(&namespace, (words[0], to), protocol, port);
         let connection = |to| Connection {
             letter,
-            from: from.name.clone(),
-            to,
+            source_netns: from.name.clone(),
+            destination: to,
             udp,
         };
         Some([(*address, port).into(), cluster_ip, node_port].map(connection))
     });
     let connections: Vec<Connection> = connections.flatten().collect();
     let letters: String = connections.iter().map(|it| it.letter).collect();
-    Cluster::wait_for("all connections to succeed", LIMIT, || {
-        Ok((passing(&connections) == letters).then_some(()))
+    Cluster::wait_for("all connections to succeed", TIMEOUT, || {
+        Ok((reachable_letters(&connections) == letters).then_some(()))
     })
     .expect("without a policy");
     let first = &connections[0];
-    let mut open = inside(&first.from, || Ok(TcpStream::connect(first.to)))
-        .expect("inside")
-        .expect("connected");
-    open.set_read_timeout(Some(LIMIT)).expect("set");
+    let mut open_stream = run_in(&first.source_netns, || {
+        Ok(TcpStream::connect(first.destination))
+    })
+    .expect("inside")
+    .expect("connected");
+    open_stream.set_read_timeout(Some(TIMEOUT)).expect("set");
 
-    let follow = |name: &dyn std::fmt::Display, expected: &str| {
+    let wait_for_policy = |name: &dyn std::fmt::Display, expected: &str| {
         let changed = Instant::now();
-        let agreed = Cluster::wait_for(
+        let converged = Cluster::wait_for(
             "members to apply the policies",
             Duration::from_secs(30),
             || {
                 let after = changed.elapsed();
                 // Check twice, because an intermediate policy may briefly give the expected result.
                 for _ in 0..2 {
-                    let passing = passing(&connections);
+                    let passing = reachable_letters(&connections);
                     anyhow::ensure!(
                         passing == expected,
                         "allowed connections are {passing}, expected {expected}"
@@ -211,7 +221,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
                 Ok(Some(after))
             },
         );
-        let after = agreed.unwrap_or_else(|error| panic!("{name}: {error:#}"));
+        let after = converged.unwrap_or_else(|error| panic!("{name}: {error:#}"));
         println!("{name}: applied after {after:.1?} at most");
     };
     let mut before = 0;
@@ -227,11 +237,11 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
             })
         });
         for policy in policies {
-            space.apply(&policy.to_string()).expect("applied");
+            namespace.apply(&policy.to_string()).expect("applied");
         }
         for number in specs.len()..before {
             let surplus = format!("p-{number}");
-            space
+            namespace
                 .kubectl(&["delete", "networkpolicy", &surplus])
                 .expect("deleted");
         }
@@ -241,23 +251,24 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
             .chars()
             .filter(|it| expected.contains(*it))
             .collect();
-        follow(name, &expected);
-        open.write_all(b"!").expect("sent");
-        let mut octet = [0];
-        open.read_exact(&mut octet)
+        wait_for_policy(name, &expected);
+        open_stream.write_all(b"!").expect("sent");
+        let mut byte = [0];
+        open_stream
+            .read_exact(&mut byte)
             .unwrap_or_else(|error| panic!("{name} broke an established connection: {error}"));
     }
 
     // A change to a pod's own labels also takes effect immediately.
-    space
+    namespace
         .kubectl(&["delete", "networkpolicies", "--all"])
         .expect("deleted");
     let quarantine = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: { name: quarantine }\n\
                       spec: { podSelector: { matchLabels: { suspect: 'yes' } }, policyTypes: [Ingress, Egress] }\n";
-    space.apply(quarantine).expect("applied");
-    follow(&"no pod in quarantine", &letters);
-    space
+    namespace.apply(quarantine).expect("applied");
+    wait_for_policy(&"no pod in quarantine", &letters);
+    namespace
         .kubectl(&["label", "pod", "db", "suspect=yes"])
         .expect("labelled");
-    follow(&"one end of all connections in quarantine", "");
+    wait_for_policy(&"one end of all connections in quarantine", "");
 }

@@ -6,32 +6,33 @@ use std::process::Command;
 use std::time::Duration;
 
 use e2e::cluster::{
-    Cluster, ClusterWatch, Namespace, PodNetwork, SYSTEM, TOOLS, group, member_pod,
+    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, PodNetns, TOOLS_IMAGE, group_manifest,
+    member_pod,
 };
 use serde_json::{Value, json};
-use testbed::namespace::inside;
+use testbed::namespace::run_in;
 
 use crate::NODES;
 use crate::command_line::Plugin;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns a pod `spec` that satisfies Pod Security `restricted`.
-pub(crate) fn restricted(node: &str, command: &[&str]) -> Value {
+pub(crate) fn restricted_pod_spec(node: &str, command: &[&str]) -> Value {
     json!({
         "nodeName": node,
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": false,
         "securityContext": { "runAsNonRoot": true, "runAsUser": 65532, "seccompProfile": { "type": "RuntimeDefault" } },
         "containers": [{
-            "name": "main", "image": TOOLS, "command": command,
+            "name": "main", "image": TOOLS_IMAGE, "command": command,
             "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
         }],
     })
 }
 
 /// Returns the manifest of a pod that the GroupMember of [`group`] `wan` selects.
-pub(crate) fn pod(name: &str, spec: &Value) -> String {
+pub(crate) fn pod_manifest(name: &str, spec: &Value) -> String {
     let metadata = json!({ "name": name, "labels": { "app.kubernetes.io/part-of": "wan" } });
     json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec }).to_string()
 }
@@ -40,15 +41,15 @@ pub(crate) fn pod(name: &str, spec: &Value) -> String {
 ///
 /// The scheduler would wait for the label, but test pods set `nodeName`, and the kubelet rejects
 /// them if the label is still missing.
-pub(crate) fn nodes_labelled(space: &Namespace<'_>) {
+pub(crate) fn wait_for_node_labels(namespace: &Namespace<'_>) {
     let label = r"--for=jsonpath={.metadata.labels.getvpn\.dev/node-agent}=ready";
     let wait = ["wait", "nodes", "--all", label, "--timeout=400s"];
-    space.cluster.kubectl(&wait).expect("labelled");
+    namespace.cluster.kubectl(&wait).expect("labelled");
 }
 
 /// Adds a second GroupMember with `placement: Node` to [`group`] `wan`. `extra_spec` is appended to
 /// its `spec`.
-pub(crate) fn add_on_nodes(space: &Namespace<'_>, more: &str) {
+pub(crate) fn add_node_group_member(namespace: &Namespace<'_>, extra_spec: &str) {
     let member = format!(
         "apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
@@ -57,37 +58,37 @@ spec:
   groupRef: {{ name: wan }}
   podSelector: {{ matchLabels: {{ app.kubernetes.io/part-of: on-nodes }} }}
   placement: Node
-{more}"
+{extra_spec}"
     );
-    space.apply(&member).expect("applied");
-    nodes_labelled(space);
+    namespace.apply(&member).expect("applied");
+    wait_for_node_labels(namespace);
 }
 
 /// Returns the `group` argument for [`member_pod`]. Pods on the first node get a sidecar. Pods on
 /// other nodes are selected by the GroupMember from [`add_node_group_member`].
-pub(crate) fn placed(node: &str) -> &'static str {
+pub(crate) fn group_label_for_node(node: &str) -> &'static str {
     if node == NODES[0] { "wan" } else { "on-nodes" }
 }
 
-pub(crate) fn enforce_restricted(space: &Namespace<'_>) {
+pub(crate) fn enforce_restricted(namespace: &Namespace<'_>) {
     let strict = "pod-security.kubernetes.io/enforce=restricted";
-    let label = ["label", "--overwrite", "namespace", &space.name, strict];
-    space.cluster.kubectl(&label).expect("labelled");
+    let label = ["label", "--overwrite", "namespace", &namespace.name, strict];
+    namespace.cluster.kubectl(&label).expect("labelled");
 }
 
-pub(crate) fn ping(space: &Namespace<'_>, from: &str, to: IpAddr) -> anyhow::Result<String> {
+pub(crate) fn ping(namespace: &Namespace<'_>, from: &str, to: IpAddr) -> anyhow::Result<String> {
     let ping = ["ping", "-c", "3", "-i", "0.05", "-W", "1", &to.to_string()];
     // For a workload reference such as `deployment/web`, let kubectl pick the pod.
     if from.contains('/') {
-        return space.kubectl(&[&["exec", from, "-c", "main", "--"], &ping[..]].concat());
+        return namespace.kubectl(&[&["exec", from, "-c", "main", "--"], &ping[..]].concat());
     }
-    space.cluster.exec(&space.name, from, "main", &ping)
+    namespace.cluster.exec(&namespace.name, from, "main", &ping)
 }
 
 /// Waits until the GroupMember `name` has exactly `pods` pods and all of them are registered.
-pub(crate) fn registered(space: &Namespace<'_>, name: &str, pods: usize) {
-    Cluster::wait_for("the pods to be registered", LIMIT, || {
-        let status = &space.json(&["groupmember", name])?["status"];
+pub(crate) fn wait_for_registered_pods(namespace: &Namespace<'_>, name: &str, pods: usize) {
+    Cluster::wait_for("the pods to be registered", TIMEOUT, || {
+        let status = &namespace.json(&["groupmember", name])?["status"];
         let summary = format!("{pods}/{pods}");
         anyhow::ensure!(status["pods"]["summary"] == summary.as_str(), "{status}");
         Ok(Some(()))
@@ -97,52 +98,56 @@ pub(crate) fn registered(space: &Namespace<'_>, name: &str, pods: usize) {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-node-members").expect("a namespace");
-    enforce_restricted(&space);
+fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-node-members").expect("a namespace");
+    enforce_restricted(&namespace);
     let service = "---\napiVersion: v1\nkind: Service\nmetadata: { name: web }\n\
                    spec: { selector: { app.kubernetes.io/part-of: wan }, ports: [{ port: 80, targetPort: 8080 }] }\n";
-    let objects = group("wan", 1) + "  placement: Node\n" + service;
-    space.apply(&objects).expect("applied");
-    space.group_ready("wan", LIMIT).expect("served");
-    nodes_labelled(&space);
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("a capture");
+    let objects = group_manifest("wan", 1) + "  placement: Node\n" + service;
+    namespace.apply(&objects).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("served");
+    wait_for_node_labels(&namespace);
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
     for (name, node) in ["left", "right"].into_iter().zip(*NODES) {
-        let mut spec = restricted(node, &["probe", "tcp-serve", "8080"]);
+        let mut spec = restricted_pod_spec(node, &["probe", "tcp-serve", "8080"]);
         let probe = json!({ "tcpSocket": { "port": 8080 }, "periodSeconds": 1 });
         spec["containers"][0]["readinessProbe"] = probe;
-        space
-            .apply(&pod(name, &spec))
+        namespace
+            .apply(&pod_manifest(name, &spec))
             .expect("the pod passes Pod Security `restricted`");
     }
-    let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
-    watch.protect(addresses);
-    ping(&space, "left", addresses[1]).expect("ping succeeds");
+    let addresses =
+        ["left", "right"].map(|name| namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready"));
+    watch.add_members(addresses);
+    ping(&namespace, "left", addresses[1]).expect("ping succeeds");
     // The Service is reachable by name, whichever endpoint is selected.
-    Cluster::wait_for("the Service to answer", LIMIT, || {
-        let said = space.kubectl(&["exec", "left", "--", "probe", "tcp-get", "web:80", "8"])?;
-        let said: Value = serde_json::from_str(&said)?;
-        Ok((said["failed"] == 0).then_some(()))
+    Cluster::wait_for("the Service to answer", TIMEOUT, || {
+        let output =
+            namespace.kubectl(&["exec", "left", "--", "probe", "tcp-get", "web:80", "8"])?;
+        let output: Value = serde_json::from_str(&output)?;
+        Ok((output["failed"] == 0).then_some(()))
     })
     .expect("translated");
 
-    registered(&space, "wan", 2);
-    let plugin = Plugin::new(&space);
+    wait_for_registered_pods(&namespace, "wan", 2);
+    let plugin = Plugin::new(&namespace);
     let status = plugin.json(&["encrypt-status", "left"]);
     assert_eq!(status["ready"], true, "{status:#}");
-    plugin.succeeds(&["status"]);
-    plugin.succeeds(&["connectivity-test", "wan"]);
+    plugin.run_until_ok(&["status"]);
+    plugin.run_until_ok(&["connectivity-test", "wan"]);
     let (_, findings, _) = plugin.run(&["diagnose"], None);
     assert!(
         !findings.contains("left") && !findings.contains("Sidecar"),
         "{findings}"
     );
-    let log = plugin.succeeds(&["logs", "left"]);
+    let log = plugin.run_until_ok(&["logs", "left"]);
     assert!(log.contains("enrolled"), "{log}");
     // Scrape from the node. Like many Prometheus servers, the node is not a member and is not
     // covered by the group's rules.
-    let mut scrape = cluster.on_machine(NODES[1], "curl");
+    let mut scrape = cluster.command_on_machine(NODES[1], "curl");
     scrape.args([
         "-sf",
         "-m",
@@ -155,13 +160,13 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
         "{metrics}"
     );
 
-    let seen = watch.finish().expect("a complete capture");
-    assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+    let captured = watch.finish().expect("a complete capture");
+    assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
 }
 
 /// A Python script that tries to bypass the member with the socket features that `CAP_NET_RAW`
 /// allows. It prints the name of each method that sent a packet.
-const RAW_SOCKETS: &str = "
+const RAW_SOCKET_SCRIPT: &str = "
 import socket, sys
 from scapy.all import Ether, IP, UDP
 packet = IP(src=sys.argv[1], dst=sys.argv[2]) / UDP(sport=9, dport=9)
@@ -183,7 +188,7 @@ for name, way in [('frame', lambda: frame('eth0', broadcast, 0)), ('direct', lam
         pass
 ";
 
-fn ways_around(network: &PodNetwork, [from, to]: [IpAddr; 2]) -> Vec<String> {
+fn working_bypass_methods(network: &PodNetns, [from, to]: [IpAddr; 2]) -> Vec<String> {
     let mark = crds::member_config::NetworkConfig::default().mark;
     let mut python = Command::new("ip");
     python.args([
@@ -192,73 +197,77 @@ fn ways_around(network: &PodNetwork, [from, to]: [IpAddr; 2]) -> Vec<String> {
         &network.name,
         "/usr/bin/python3",
         "-c",
-        RAW_SOCKETS,
+        RAW_SOCKET_SCRIPT,
     ]);
     python.args([from.to_string(), to.to_string(), mark.to_string()]);
-    let said = processes::run(&mut python).expect("tried");
-    said.lines().map(str::to_owned).collect()
+    let output = processes::run(&mut python).expect("tried");
+    output.lines().map(str::to_owned).collect()
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothing_past_a_member() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-node-joining").expect("a namespace");
+fn running_pods_keep_connections_on_join_and_leave_and_raw_sockets_are_blocked() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-node-joining").expect("a namespace");
     for (name, node, group) in [("left", NODES[0], "wan"), ("right", NODES[1], "later")] {
         let pod = member_pod(name, group, node, &["sleep", "86400"], "");
-        space.apply(&pod).expect("applied");
+        namespace.apply(&pod).expect("applied");
     }
-    let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
-    let networks = ["left", "right"].map(|it| PodNetwork::of(&cluster, &space.name, it));
+    let addresses =
+        ["left", "right"].map(|name| namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready"));
+    let networks = ["left", "right"].map(|it| PodNetns::attach(&cluster, &namespace.name, it));
     let [left, right] = networks.map(|it| it.expect("its network"));
-    let listener = inside(&right.name, || {
+    let listener = run_in(&right.name, || {
         Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7002)))
     });
     let listener = listener.expect("inside").expect("a free port");
     let to = SocketAddr::new(addresses[1], 7002);
-    let client = inside(&left.name, || Ok(TcpStream::connect(to)));
+    let client = run_in(&left.name, || Ok(TcpStream::connect(to)));
     let mut client = client.expect("inside").expect("connected");
     let (mut server, _) = listener.accept().expect("accepted");
-    server.set_read_timeout(Some(LIMIT)).expect("set");
+    server.set_read_timeout(Some(TIMEOUT)).expect("set");
     // Send more than the link MTU, so that the connection has to adapt to the smaller MTU of
     // encrypted traffic.
-    let mut carries = || {
+    let mut check_connection = || {
         client.write_all(&[7; 8000]).expect("sent");
         server
             .read_exact(&mut [0; 8000])
             .expect("the connection survives");
     };
-    let seen_while = |act: &mut dyn FnMut()| {
-        let watch = ClusterWatch::start(&cluster, &*NODES).expect("a capture");
-        watch.protect(addresses);
-        act();
-        ping(&space, "left", addresses[1]).expect("ping succeeds");
+    let capture_during = |action: &mut dyn FnMut()| {
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
+        watch.add_members(addresses);
+        action();
+        ping(&namespace, "left", addresses[1]).expect("ping succeeds");
         watch.finish().expect("a complete capture")
     };
-    assert_eq!(ways_around(&left, addresses), ["frame", "direct", "mark"]);
+    assert_eq!(
+        working_bypass_methods(&left, addresses),
+        ["frame", "direct", "mark"]
+    );
 
     // `left` joins because a new GroupMember selects it. `right` joins because its label changes.
-    let objects = group("wan", 1) + "  placement: Node\n";
-    space.apply(&objects).expect("applied");
-    registered(&space, "wan", 1);
+    let objects = group_manifest("wan", 1) + "  placement: Node\n";
+    namespace.apply(&objects).expect("applied");
+    wait_for_registered_pods(&namespace, "wan", 1);
     let label = |pod: &str, label: &str| {
-        let labelled = space.kubectl(&["label", "--overwrite", "pod", pod, label]);
+        let labelled = namespace.kubectl(&["label", "--overwrite", "pod", pod, label]);
         labelled.expect("labelled");
     };
     label("right", "app.kubernetes.io/part-of=wan");
-    registered(&space, "wan", 2);
-    let answers = || ping(&space, "left", addresses[1]).map(Some);
-    Cluster::wait_for("both to have keys", LIMIT, answers).expect("members");
-    let seen = seen_while(&mut || {
-        carries();
-        assert_eq!(ways_around(&left, addresses), [""; 0]);
+    wait_for_registered_pods(&namespace, "wan", 2);
+    let try_ping = || ping(&namespace, "left", addresses[1]).map(Some);
+    Cluster::wait_for("both to have keys", TIMEOUT, try_ping).expect("members");
+    let captured = capture_during(&mut || {
+        check_connection();
+        assert_eq!(working_bypass_methods(&left, addresses), [""; 0]);
     });
-    assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+    assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
 
     // The operator may mark pods as members, but must not change anything else in them.
-    let operator = format!("--as=system:serviceaccount:{SYSTEM}:getvpn-operator");
+    let operator = format!("--as=system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     // Grant read access, because kubectl reads an object before patching it.
-    let account = format!("--serviceaccount={SYSTEM}:getvpn-operator");
+    let account = format!("--serviceaccount={OPERATOR_NAMESPACE}:getvpn-operator");
     let role = [
         "create",
         "role",
@@ -266,9 +275,9 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
         "--verb=get",
         "--resource=pods/status",
     ];
-    space.kubectl(&role).expect("a role");
+    namespace.kubectl(&role).expect("a role");
     let binding = ["create", "rolebinding", "status", "--role=status", &account];
-    space.kubectl(&binding).expect("a binding");
+    namespace.kubectl(&binding).expect("a binding");
     for change in [
         "label pod left app=other",
         "label pod left getvpn.dev/role=key-server",
@@ -278,32 +287,37 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
         r#"patch pod left --subresource=status -p {"status":{"conditions":[{"type":"Ready","status":"False"}]}}"#,
     ] {
         let overwrite = (!change.starts_with("patch")).then_some("--overwrite");
-        let words = change.split(' ').chain(overwrite).chain([&*operator]);
-        let words: Vec<&str> = words.collect();
-        let refused = space.kubectl(&words).expect_err(change).to_string();
-        assert!(refused.contains("may only change"), "{refused}");
+        let args = change.split(' ').chain(overwrite).chain([&*operator]);
+        let args: Vec<&str> = args.collect();
+        let rejection = namespace.kubectl(&args).expect_err(change).to_string();
+        assert!(rejection.contains("may only change"), "{rejection}");
     }
 
     for pod in ["left", "right"] {
         label(pod, "getvpn.dev/inject=disabled");
     }
-    registered(&space, "wan", 0);
+    wait_for_registered_pods(&namespace, "wan", 0);
     for network in [&left, &right] {
-        Cluster::wait_for("the pod's network to be restored", LIMIT, || {
+        Cluster::wait_for("the pod's network to be restored", TIMEOUT, || {
             let mut show = Command::new("ip");
             let all = "nft list ruleset; ip rule show; ls /sys/class/net";
-            let shown =
+            let network_state =
                 processes::run(show.args(["netns", "exec", &network.name, "sh", "-c", all]))?;
-            let rules = shown.matches(" lookup ").count();
-            anyhow::ensure!(!shown.contains("getvpn") && rules == 3, "{shown}");
+            let rules = network_state.matches(" lookup ").count();
+            anyhow::ensure!(
+                !network_state.contains("getvpn") && rules == 3,
+                "{network_state}"
+            );
             Ok(Some(()))
         })
         .expect("left");
     }
-    let seen = seen_while(&mut carries);
-    assert!(seen.esp == 0 && seen.clear > 0, "{seen:?}");
-    Cluster::wait_for("the key servers to remove the members", LIMIT, || {
-        let members = Plugin::new(&space).json(&["members", "wan"]).to_string();
+    let captured = capture_during(&mut check_connection);
+    assert!(captured.esp == 0 && captured.plaintext > 0, "{captured:?}");
+    Cluster::wait_for("the key servers to remove the members", TIMEOUT, || {
+        let members = Plugin::new(&namespace)
+            .json(&["members", "wan"])
+            .to_string();
         anyhow::ensure!(!members.contains(".member.getvpn"), "{members}");
         Ok(Some(()))
     })

@@ -3,19 +3,19 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::cluster::{Cluster, Namespace, TOOLS, group, member_pod};
+use e2e::cluster::{Cluster, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
 
 use crate::NODES;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 #[test]
 #[ignore = "needs a cluster"]
-fn jobs_end_init_containers_are_protected_ephemeral_ones_work_and_pods_go_quickly() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-pod-life").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    space
+fn sidecar_supports_jobs_init_and_ephemeral_containers_and_fast_deletion() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-pod-life").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace
         .apply(&member_pod(
             "server",
             "wan",
@@ -24,12 +24,16 @@ fn jobs_end_init_containers_are_protected_ephemeral_ones_work_and_pods_go_quickl
             "",
         ))
         .expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
-    let server = space.pod_ready("server", LIMIT).expect("ready");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
+    let server = namespace
+        .wait_for_pod_ready("server", TIMEOUT)
+        .expect("ready");
 
     // The Job's init container connects to a member, which only succeeds if its traffic is already
     // encrypted.
-    space
+    namespace
         .apply(&format!(
             "apiVersion: batch/v1
 kind: Job
@@ -42,13 +46,13 @@ spec:
       restartPolicy: Never
       automountServiceAccountToken: false
       initContainers:
-      - {{ name: first, image: {TOOLS}, command: [probe, tcp-get, '{server}:8080', '3'] }}
+      - {{ name: first, image: {TOOLS_IMAGE}, command: [probe, tcp-get, '{server}:8080', '3'] }}
       containers:
-      - {{ name: main, image: {TOOLS}, command: [probe, tcp-get, '{server}:8080', '3'] }}
+      - {{ name: main, image: {TOOLS_IMAGE}, command: [probe, tcp-get, '{server}:8080', '3'] }}
 "
         ))
         .expect("applied");
-    space
+    namespace
         .kubectl(&[
             "wait",
             "--for=condition=Complete",
@@ -57,18 +61,18 @@ spec:
         ])
         .expect("the Job completes with its sidecar");
     for container in ["first", "main"] {
-        let log = space
+        let log = namespace
             .kubectl(&["logs", "job/once", "-c", container])
             .expect("a log");
         assert!(log.contains("\"failed\":0"), "{container}: {log}");
     }
 
-    space
+    namespace
         .kubectl(&[
             "debug",
             "server",
             "--image",
-            TOOLS,
+            TOOLS_IMAGE,
             "--container=debug",
             "--image-pull-policy=IfNotPresent",
             "--",
@@ -76,20 +80,20 @@ spec:
             "60",
         ])
         .expect("an ephemeral container");
-    Cluster::wait_for("the ephemeral container", LIMIT, || {
+    Cluster::wait_for("the ephemeral container", TIMEOUT, || {
         cluster
-            .exec(&space.name, "server", "debug", &["true"])
+            .exec(&namespace.name, "server", "debug", &["true"])
             .map(Some)
     })
     .expect("the ephemeral container runs");
 
-    space
+    namespace
         .kubectl(&["delete", "pod", "server", "--timeout=120s"])
         .expect("nothing holds up the deletion");
     // The pod registered too long ago to deregister by itself, so the operator removes it from the
     // key servers.
-    Cluster::wait_for("terminated pods to leave the group", LIMIT, || {
-        let object = space.json(&["getvpngroup", "wan"])?;
+    Cluster::wait_for("terminated pods to leave the group", TIMEOUT, || {
+        let object = namespace.json(&["getvpngroup", "wan"])?;
         let registered = object["status"]["members"]["registered"].as_u64();
         Ok((registered == Some(0)).then_some(()))
     })
@@ -100,10 +104,10 @@ spec:
     } else {
         12
     };
-    let begun = Instant::now();
+    let start_time = Instant::now();
     for number in 0..count {
         let node = NODES[number % NODES.len()];
-        space
+        namespace
             .apply(&member_pod(
                 &format!("storm-{number}"),
                 "wan",
@@ -113,7 +117,7 @@ spec:
             ))
             .expect("applied");
     }
-    space
+    namespace
         .kubectl(&[
             "wait",
             "--for=condition=Ready",
@@ -126,10 +130,10 @@ spec:
         .expect("all are ready");
     println!(
         "{count} pods at once: all ready after {:.1} s",
-        begun.elapsed().as_secs_f64()
+        start_time.elapsed().as_secs_f64()
     );
-    Cluster::wait_for("all to be registered", LIMIT, || {
-        let object = space.json(&["getvpngroup", "wan"])?;
+    Cluster::wait_for("all to be registered", TIMEOUT, || {
+        let object = namespace.json(&["getvpngroup", "wan"])?;
         let registered = object["status"]["members"]["registered"]
             .as_u64()
             .unwrap_or(0);
@@ -140,17 +144,17 @@ spec:
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_itself() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-waiting").expect("a namespace");
+fn pod_waiting_for_key_servers_gets_event_and_starts_automatically() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-waiting").expect("a namespace");
     // Keep the key servers unschedulable with a node selector that no node matches yet.
     let label = "getvpn.dev/e2e-waiting";
-    let group = group("wan", 1).replace(
+    let group = group_manifest("wan", 1).replace(
         "replicas: 1 }",
         &format!("replicas: 1, placement: {{ nodeSelector: {{ {label}: \"yes\" }} }} }}"),
     );
-    space.apply(&group).expect("applied");
-    space
+    namespace.apply(&group).expect("applied");
+    namespace
         .apply(&member_pod(
             "client",
             "wan",
@@ -159,8 +163,8 @@ fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_
             "",
         ))
         .expect("applied");
-    let event = Cluster::wait_for("an Event on the pod", LIMIT, || {
-        let events = space.json(&[
+    let event = Cluster::wait_for("an Event on the pod", TIMEOUT, || {
+        let events = namespace.json(&[
             "events",
             "--field-selector=involvedObject.kind=Pod,involvedObject.name=client,reason=NotRegistered",
         ])?;
@@ -176,13 +180,13 @@ fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_
         message.contains("no keys for group 100 yet: KeyServerUnreachable"),
         "{message}"
     );
-    let node = |change: &str| {
+    let label_node = |change: &str| {
         cluster
             .kubectl(&["label", "node", NODES[0], "--overwrite", change])
             .expect("labelled")
     };
-    node(&format!("{label}=yes"));
-    let started = space.pod_ready("client", LIMIT);
-    node(&format!("{label}-"));
+    label_node(&format!("{label}=yes"));
+    let started = namespace.wait_for_pod_ready("client", TIMEOUT);
+    label_node(&format!("{label}-"));
     started.expect("the pod starts once a key server runs");
 }

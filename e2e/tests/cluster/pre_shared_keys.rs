@@ -5,128 +5,139 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod};
+use e2e::cluster::{Cluster, ClusterCapture, Namespace, group_manifest, member_pod};
 use serde_json::Value;
 
 use crate::NODES;
 
-const LIMIT: Duration = Duration::from_secs(400);
-const PAGE: &str = include_str!("../../../docs/how-to/pre-shared-keys.md");
+const TIMEOUT: Duration = Duration::from_secs(400);
+const PSK_GUIDE: &str = include_str!("../../../docs/how-to/pre-shared-keys.md");
 /// Shell prelude for the guide's commands. It points `kubectl` at the test cluster and makes `scp`
 /// a no-op, because there is no gateway.
-const SHELL: &str = "kubectl() { \"$KUBECTL\" \"$@\"; }\nscp() { :; }\n";
+const SHELL_PRELUDE: &str = "kubectl() { \"$KUBECTL\" \"$@\"; }\nscp() { :; }\n";
 
 /// Returns the fenced `language` code blocks of a Markdown page, with `my-namespace` replaced by
 /// the test's namespace.
-pub(crate) fn blocks(page: &str, space: &Namespace<'_>, language: &str) -> Vec<String> {
+pub(crate) fn code_blocks(page: &str, namespace: &Namespace<'_>, language: &str) -> Vec<String> {
     let opening = format!("```{language}\n");
     page.split(opening.as_str())
         .skip(1)
         .filter_map(|rest| rest.split_once("```"))
-        .map(|(block, _)| block.replace("my-namespace", &space.name))
+        .map(|(block, _)| block.replace("my-namespace", &namespace.name))
         .collect()
 }
 
 /// Runs shell commands from the guide, and asserts that they succeed.
-fn run(space: &Namespace<'_>, commands: &str) {
-    let place = &space.cluster.place;
+fn run_shell(namespace: &Namespace<'_>, commands: &str) {
+    let paths = &namespace.cluster.paths;
     let directory = tempfile::tempdir().expect("a directory");
     let output = Command::new("sh")
-        .args(["-e", "-c", &format!("{SHELL}{commands}")])
+        .args(["-e", "-c", &format!("{SHELL_PRELUDE}{commands}")])
         .current_dir(directory.path())
         .env(
             "KUBECTL",
-            e2e_cluster::kubectl::program(place).expect("kubectl"),
+            e2e_cluster::kubectl::kubectl_path(paths).expect("kubectl"),
         )
-        .env("KUBECONFIG", place.kubeconfig())
+        .env("KUBECONFIG", paths.kubeconfig())
         .output()
         .expect("a shell");
-    let complained = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{commands}{complained}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{commands}{stderr}");
 }
 
 /// Starts a member pod that runs a TCP server.
-fn start(space: &Namespace<'_>, name: &str, node: &str) {
+fn start_server(namespace: &Namespace<'_>, name: &str, node: &str) {
     let command = ["probe", "tcp-serve", "8080"];
-    space
+    namespace
         .apply(&member_pod(name, "branches", node, &command, ""))
         .expect("applied");
 }
 
 /// Sends 20 requests from the pod `from` to the address `to`, and asserts that all succeed.
-fn ask(space: &Namespace<'_>, from: &str, to: IpAddr) {
+fn assert_reachable(namespace: &Namespace<'_>, from: &str, to: IpAddr) {
     let to = format!("{to}:8080");
-    let text = space
+    let text = namespace
         .cluster
-        .exec(&space.name, from, "main", &["probe", "tcp-get", &to, "20"])
+        .exec(
+            &namespace.name,
+            from,
+            "main",
+            &["probe", "tcp-get", &to, "20"],
+        )
         .expect("the probe runs");
-    let answers: Value = serde_json::from_str(&text).expect("JSON");
-    assert_eq!(answers["failed"], 0, "{from}: {answers}");
+    let result: Value = serde_json::from_str(&text).expect("JSON");
+    assert_eq!(result["failed"], 0, "{from}: {result}");
 }
 
 /// Rotates the key with the guide's commands, and waits until the key server has loaded the new
 /// key.
-fn replace_key(space: &Namespace<'_>, commands: &str) {
+fn replace_key(namespace: &Namespace<'_>, commands: &str) {
     let version = || -> anyhow::Result<Value> {
-        let secret = space.json(&["secret", "branches-ks-ike"])?;
+        let secret = namespace.json(&["secret", "branches-ks-ike"])?;
         Ok(secret["metadata"]["resourceVersion"].clone())
     };
     let before = version().expect("the key server's Secret");
-    run(space, commands);
+    run_shell(namespace, commands);
     Cluster::wait_for(
         "the operator to copy the key to the key server's Secret",
-        LIMIT,
+        TIMEOUT,
         || Ok((version()? != before).then_some(())),
     )
     .expect("the key is copied");
     // Annotate the pod so that the kubelet refreshes its Secret volumes immediately instead of
     // after about a minute.
-    space
+    namespace
         .kubectl(&["annotate", "pod", "branches-ks-0", "e2e=another-key"])
         .expect("annotated");
-    Cluster::wait_for("the key server to load the key", LIMIT, || {
-        let log = space.kubectl(&["logs", "branches-ks-0"])?;
+    Cluster::wait_for("the key server to load the key", TIMEOUT, || {
+        let log = namespace.kubectl(&["logs", "branches-ks-0"])?;
         let mut lines = log.lines();
-        let taken =
+        let loaded =
             lines.any(|line| line.contains("new credentials loaded") && line.contains("ike"));
-        Ok(taken.then_some(()))
+        Ok(loaded.then_some(()))
     })
     .expect("the key is loaded");
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn pods_register_with_the_key_they_share_and_new_ones_with_the_key_that_replaced_it() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-pre-shared-keys").expect("a namespace");
-    let commands = blocks(PAGE, &space, "sh");
-    let [make, replace] = commands.as_slice() else {
+fn pods_register_with_pre_shared_key_before_and_after_rotation() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-pre-shared-keys").expect("a namespace");
+    let commands = code_blocks(PSK_GUIDE, &namespace, "sh");
+    let [create, replace] = commands.as_slice() else {
         panic!("expected two shell blocks in the guide: {commands:?}");
     };
-    run(&space, make);
+    run_shell(&namespace, create);
     // One key server is enough here.
-    let branches = blocks(PAGE, &space, "yaml")
+    let branches = code_blocks(PSK_GUIDE, &namespace, "yaml")
         .concat()
         .replace("keyServers: {}", "keyServers: { replicas: 1 }");
-    let plain = group("branches", 1);
+    let plain = group_manifest("branches", 1);
     let (_, others) = plain.split_once("---\n").expect("more than a group");
-    space
+    namespace
         .apply(&format!("{branches}---\n{others}"))
         .expect("applied");
-    start(&space, "left", NODES[0]);
-    start(&space, "right", NODES[1]);
-    let [left, right] = ["left", "right"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([left, right]);
-    ask(&space, "left", right);
+    start_server(&namespace, "left", NODES[0]);
+    start_server(&namespace, "right", NODES[1]);
+    let [left, right] =
+        ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([left, right]);
+    assert_reachable(&namespace, "left", right);
 
-    replace_key(&space, replace);
-    start(&space, "late", NODES[0]);
-    let late = space.pod_ready("late", LIMIT).expect("ready");
-    watch.protect([late]);
-    ask(&space, "late", right);
-    let seen = watch.finish().expect("a complete capture");
-    println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
-    assert!(seen.esp > 100, "{seen:?}");
-    assert_eq!(seen.clear, 0, "{seen:?}");
+    replace_key(&namespace, replace);
+    start_server(&namespace, "late", NODES[0]);
+    let late = namespace
+        .wait_for_pod_ready("late", TIMEOUT)
+        .expect("ready");
+    watch.add_members([late]);
+    assert_reachable(&namespace, "late", right);
+    let captured = watch.finish().expect("a complete capture");
+    println!(
+        "{} ESP packets, {} unencrypted",
+        captured.esp, captured.plaintext
+    );
+    assert!(captured.esp > 100, "{captured:?}");
+    assert_eq!(captured.plaintext, 0, "{captured:?}");
 }

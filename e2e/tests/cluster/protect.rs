@@ -5,20 +5,21 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::cluster::{
-    Cluster, ClusterWatch, Namespace, SYSTEM, TOOLS, delete_default_group, ip, member_pod,
+    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, TOOLS_IMAGE, delete_default_group,
+    member_pod, parse_pod_ip,
 };
 use serde_json::{Value, json};
 
 use crate::NODES;
 use crate::command_line::Plugin;
-use crate::node_members::nodes_labelled;
+use crate::node_members::wait_for_node_labels;
 
-const LIMIT: Duration = Duration::from_secs(400);
-const SIDECARS: &str = "e2e-protect-web";
-const ON_NODES: &str = "e2e-protect-db";
-const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+const TIMEOUT: Duration = Duration::from_secs(400);
+const SIDECAR_NAMESPACE: &str = "e2e-protect-web";
+const NODE_AGENT_NAMESPACE: &str = "e2e-protect-db";
+const POD_SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
-fn application(node: &str) -> String {
+fn application_manifest(node: &str) -> String {
     format!(
         "apiVersion: apps/v1
 kind: Deployment
@@ -30,7 +31,7 @@ spec:
     spec:
       nodeSelector: {{ kubernetes.io/hostname: {node} }}
       terminationGracePeriodSeconds: 5
-      containers: [{{ name: main, image: {TOOLS}, command: [probe, tcp-serve, \"8080\"] }}]
+      containers: [{{ name: main, image: {TOOLS_IMAGE}, command: [probe, tcp-serve, \"8080\"] }}]
 ---
 apiVersion: v1
 kind: Service
@@ -41,27 +42,27 @@ spec: {{ selector: {{ app: app }}, ports: [{{ port: 80, targetPort: 8080 }}] }}
 }
 
 /// Waits until the application has exactly one pod, and returns its name and address.
-fn only_pod(space: &Namespace<'_>) -> (String, IpAddr) {
-    Cluster::wait_for("one pod", LIMIT, || {
-        let pods = space
+fn wait_for_single_pod(namespace: &Namespace<'_>) -> (String, IpAddr) {
+    Cluster::wait_for("one pod", TIMEOUT, || {
+        let pods = namespace
             .cluster
-            .items(&["-n", &space.name, "pods", "-l", "app=app"])?;
+            .items(&["-n", &namespace.name, "pods", "-l", "app=app"])?;
         let [pod] = &pods[..] else { return Ok(None) };
         Ok(Some((
             pod["metadata"]["name"]
                 .as_str()
                 .unwrap_or_default()
                 .to_owned(),
-            ip(pod)?,
+            parse_pod_ip(pod)?,
         )))
     })
     .expect("a pod")
 }
 
 /// Waits until requests from the application in `from` to the application in `to` succeed.
-fn call(from: &Namespace<'_>, to: &Namespace<'_>) {
-    let (pod, service) = (only_pod(from).0, format!("app.{}:80", to.name));
-    Cluster::wait_for("responses", LIMIT, || {
+fn wait_until_reachable(from: &Namespace<'_>, to: &Namespace<'_>) {
+    let (pod, service) = (wait_for_single_pod(from).0, format!("app.{}:80", to.name));
+    Cluster::wait_for("responses", TIMEOUT, || {
         for count in ["1", "20"] {
             let result = from.cluster.exec(
                 &from.name,
@@ -81,24 +82,26 @@ fn call(from: &Namespace<'_>, to: &Namespace<'_>) {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn one_command_encrypts_running_applications_and_another_undoes_it() {
-    let cluster = Cluster::running().expect("a cluster");
-    let [web, db] =
-        [SIDECARS, ON_NODES].map(|name| Namespace::new(&cluster, name).expect("a namespace"));
-    let label = |space: &Namespace<'_>, label: &str| {
+fn protect_encrypts_running_applications_and_unprotect_reverts() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let [web, db] = [SIDECAR_NAMESPACE, NODE_AGENT_NAMESPACE]
+        .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+    let label = |namespace: &Namespace<'_>, label: &str| {
         cluster
-            .kubectl(&["label", "--overwrite", "namespace", &space.name, label])
+            .kubectl(&["label", "--overwrite", "namespace", &namespace.name, label])
             .expect("labelled");
     };
-    for (space, node) in [(&web, NODES[0]), (&db, NODES[1])] {
-        label(space, "getvpn.dev/injection-");
-        space.apply(&application(node)).expect("applied");
+    for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
+        label(namespace, "getvpn.dev/injection-");
+        namespace
+            .apply(&application_manifest(node))
+            .expect("applied");
     }
-    nodes_labelled(&db);
-    call(&web, &db);
-    let before = only_pod(&db);
-    let (plugin, group) = (Plugin::new(&web), format!("{SIDECARS}/all"));
-    let protect = |more: &[&str]| {
+    wait_for_node_labels(&db);
+    wait_until_reachable(&web, &db);
+    let before = wait_for_single_pod(&db);
+    let (plugin, group) = (Plugin::new(&web), format!("{SIDECAR_NAMESPACE}/all"));
+    let protect = |extra_args: &[&str]| {
         plugin.run(
             &[
                 &[
@@ -108,15 +111,20 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
                     "--group",
                     &group,
                 ],
-                more,
+                extra_args,
             ]
             .concat(),
             None,
         )
     };
 
-    label(&db, &format!("{POD_SECURITY}=baseline"));
-    let (code, _, error) = protect(&[SIDECARS, ON_NODES, "--placement", "sidecar"]);
+    label(&db, &format!("{POD_SECURITY_LABEL}=baseline"));
+    let (code, _, error) = protect(&[
+        SIDECAR_NAMESPACE,
+        NODE_AGENT_NAMESPACE,
+        "--placement",
+        "sidecar",
+    ]);
     assert!(
         code == 2 && error.contains("Pod Security `baseline`"),
         "{code}: {error}"
@@ -124,10 +132,13 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     let created = web.json(&["getvpngroups"]).expect("listed");
     assert_eq!(created["items"], json!([]));
 
-    for arguments in [&[SIDECARS, "--placement", "sidecar"][..], &[ON_NODES]] {
+    for arguments in [
+        &[SIDECAR_NAMESPACE, "--placement", "sidecar"][..],
+        &[NODE_AGENT_NAMESPACE],
+    ] {
         let (code, output, error) = protect(arguments);
         assert_eq!(code, 0, "{output}{error}");
-        let others = cluster.items(&[
+        let unprotected_pods = cluster.items(&[
             "-n",
             arguments[0],
             "pods",
@@ -136,30 +147,36 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
             "--field-selector=status.phase=Running",
         ]);
         assert!(
-            others.expect("listed").is_empty(),
+            unprotected_pods.expect("listed").is_empty(),
             "an old pod still sends unencrypted"
         );
     }
     assert_eq!(
-        only_pod(&db),
+        wait_for_single_pod(&db),
         before,
         "a pod must join through the node agent without being replaced"
     );
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([only_pod(&web).1, before.1]);
-    call(&web, &db);
-    call(&db, &web);
-    let seen = watch.so_far();
-    assert!(seen.esp > 200 && seen.clear == 0, "{seen:?}");
-    let tested = plugin.succeeds(&["connectivity-test", "all"]);
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([wait_for_single_pod(&web).1, before.1]);
+    wait_until_reachable(&web, &db);
+    wait_until_reachable(&db, &web);
+    let captured = watch.counts();
     assert!(
-        tested.contains(&format!("{ON_NODES}/{}", before.0)),
-        "{tested}"
+        captured.esp > 200 && captured.plaintext == 0,
+        "{captured:?}"
+    );
+    let test_output = plugin.run_until_ok(&["connectivity-test", "all"]);
+    assert!(
+        test_output.contains(&format!("{NODE_AGENT_NAMESPACE}/{}", before.0)),
+        "{test_output}"
     );
     // The plugin finds the group from a namespace that has joined it.
     let tenant = Plugin::new(&db);
     let services = &tenant.json(&["connectivity-test"])["services"];
-    assert_eq!(services[0]["to"], format!("Service {SIDECARS}/app"));
+    assert_eq!(
+        services[0]["to"],
+        format!("Service {SIDECAR_NAMESPACE}/app")
+    );
     assert_eq!(
         [&services[0]["answered"], &services[1]["answered"]],
         [true, true]
@@ -167,59 +184,66 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     let members = &tenant.json(&["status"])["group"]["groupMembers"];
     assert_eq!(
         members[0]["metadata"]["name"],
-        format!("{ON_NODES}/protected")
+        format!("{NODE_AGENT_NAMESPACE}/protected")
     );
     let explain = || {
         tenant.json(&[
             "explain",
-            &format!("{SIDECARS}/deployment/app"),
+            &format!("{SIDECAR_NAMESPACE}/deployment/app"),
             "service/app",
         ])[0]
             .take()
     };
-    assert_eq!(explain()["to"], format!("{ON_NODES}/{}", before.0));
+    assert_eq!(
+        explain()["to"],
+        format!("{NODE_AGENT_NAMESPACE}/{}", before.0)
+    );
     assert_eq!(explain()["result"], "rule `members` of `all` encrypts it");
 
-    plugin.succeeds(&["unprotect", "namespace", ON_NODES]);
-    call(&web, &db);
-    call(&db, &web);
-    let seen = watch.finish().expect("a complete capture");
+    plugin.run_until_ok(&["unprotect", "namespace", NODE_AGENT_NAMESPACE]);
+    wait_until_reachable(&web, &db);
+    wait_until_reachable(&db, &web);
+    let captured = watch.finish().expect("a complete capture");
     assert!(
-        seen.clear > 200,
-        "the capture finds unencrypted packets: {seen:?}"
+        captured.plaintext > 200,
+        "the capture finds unencrypted packets: {captured:?}"
     );
-    assert_eq!(only_pod(&db), before);
+    assert_eq!(wait_for_single_pod(&db), before);
     assert_eq!(
         explain()["result"],
         "no rule matches, so the packet is sent unencrypted"
     );
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];
-    assert_eq!(allowed["names"], json!([SIDECARS]));
+    assert_eq!(allowed["names"], json!([SIDECAR_NAMESPACE]));
 }
 
 #[test]
 #[ignore = "needs a cluster"]
 fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
-    let cluster = Cluster::running().expect("a cluster");
+    let cluster = Cluster::connect().expect("a cluster");
     delete_default_group(&cluster).expect("deleted");
     let [web, db] = ["e2e-label-web", "e2e-label-db"]
         .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
-    let label = |space: &Namespace<'_>, value: &str| {
+    let label = |namespace: &Namespace<'_>, value: &str| {
         let label = format!("getvpn.dev/injection{value}");
         cluster
-            .kubectl(&["label", "--overwrite", "namespace", &space.name, &label])
+            .kubectl(&["label", "--overwrite", "namespace", &namespace.name, &label])
             .expect("labelled");
     };
     let wait_for = |arguments: &[&str], pointer: &str, expected: Value| {
-        Cluster::wait_for(&format!("{arguments:?} to have {expected}"), LIMIT, || {
-            let object = cluster.json(arguments)?;
-            ensure!(
-                *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
-                "{object}"
-            );
-            Ok(Some(()))
-        })
+        Cluster::wait_for(
+            &format!("{arguments:?} to have {expected}"),
+            TIMEOUT,
+            || {
+                let object = cluster.json(arguments)?;
+                ensure!(
+                    *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
+                    "{object}"
+                );
+                Ok(Some(()))
+            },
+        )
         .expect("reconciled");
     };
 
@@ -245,11 +269,11 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
     wait_for(&events, "/items/0/type", json!("Warning"));
     let (code, findings, _) = Plugin::new(&web).run(&["diagnose"], None);
     assert!(code == 3 && findings.contains("NotProtected"), "{findings}");
-    let refused = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
-    assert!(format!("{:#}", refused.expect_err("refused")).contains("NotProtected"));
+    let rejection = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
+    assert!(format!("{:#}", rejection.expect_err("refused")).contains("NotProtected"));
     assert!(
         cluster
-            .items(&["-n", SYSTEM, "getvpngroups"])
+            .items(&["-n", OPERATOR_NAMESPACE, "getvpngroups"])
             .expect("listed")
             .is_empty()
     );
@@ -257,12 +281,14 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
     web.kubectl(&["delete", "groupmember", "other"])
         .expect("deleted");
     label(&db, "=protect");
-    for (space, node) in [(&web, NODES[0]), (&db, NODES[1])] {
-        space.apply(&application(node)).expect("applied");
+    for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
+        namespace
+            .apply(&application_manifest(node))
+            .expect("applied");
     }
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([only_pod(&web).1, only_pod(&db).1]);
-    call(&web, &db);
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([wait_for_single_pod(&web).1, wait_for_single_pod(&db).1]);
+    wait_until_reachable(&web, &db);
 
     let policies = [
         "-n",
@@ -289,11 +315,14 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
 
     // The pods stay encrypted when the namespace label is removed.
     label(&db, "-");
-    call(&db, &web);
-    let seen = watch.finish().expect("a complete capture");
-    assert!(seen.esp > 200 && seen.clear == 0, "{seen:?}");
+    wait_until_reachable(&db, &web);
+    let captured = watch.finish().expect("a complete capture");
+    assert!(
+        captured.esp > 200 && captured.plaintext == 0,
+        "{captured:?}"
+    );
 
-    let group = ["-n", SYSTEM, "getvpngroup", "cluster"];
+    let group = ["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"];
     wait_for(
         &group,
         "/spec/allowedNamespaces/names",

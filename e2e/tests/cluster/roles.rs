@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, SYSTEM, group};
+use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest};
 use operator_core::rbac::{RULES, Scope};
 use serde_json::{Value, json};
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns whether RBAC allows `user` to perform `verb` on `resource`. `resource` uses kubectl
 /// syntax, such as `pods/exec` or `getvpngroups.getvpn.dev/status`.
-fn may(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &str) -> bool {
+fn is_allowed(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &str) -> bool {
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
     let review = json!({
@@ -27,15 +27,15 @@ fn may(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &st
 
 #[test]
 #[ignore = "needs a cluster"]
-fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
-    let cluster = Cluster::running().expect("a cluster");
-    let operator = format!("system:serviceaccount:{SYSTEM}:getvpn-operator");
+fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     for rule in RULES {
         if !rule.names.is_empty() {
             continue;
         }
         let namespace = if rule.scope == Scope::Own {
-            SYSTEM
+            OPERATOR_NAMESPACE
         } else {
             "default"
         };
@@ -50,7 +50,7 @@ fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
                     }
                 };
                 assert!(
-                    may(&cluster, &operator, namespace, verb, &name),
+                    is_allowed(&cluster, &operator, namespace, verb, &name),
                     "{verb} {name} in {namespace}: {}",
                     rule.reason
                 );
@@ -70,7 +70,7 @@ fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
         ("create", "serviceaccounts/token"),
     ] {
         assert!(
-            !may(&cluster, &operator, "default", verb, resource),
+            !is_allowed(&cluster, &operator, "default", verb, resource),
             "{verb} {resource}"
         );
     }
@@ -78,29 +78,29 @@ fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn the_operators_account_can_change_nothing_that_is_not_getvpns() {
-    let cluster = Cluster::running().expect("a cluster");
-    let operator = format!("system:serviceaccount:{SYSTEM}:getvpn-operator");
+fn operator_account_can_change_only_getvpn_objects() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     // Runs kubectl as the operator in a server-side dry run, which changes nothing.
-    let ask = |arguments: &[&str], object: &Value| {
+    let dry_run = |arguments: &[&str], object: &Value| {
         let mut all = vec!["--as", &operator, "--dry-run=server", "-n", "default"];
         all.extend(arguments);
-        let said = cluster.kubectl_with(&all, &object.to_string());
-        said.map_err(|error| format!("{error:#}"))
+        let result = cluster.kubectl_with_input(&all, &object.to_string());
+        result.map_err(|error| format!("{error:#}"))
     };
-    let create = |object: &Value| ask(&["create", "-f", "-"], object);
-    let ours = json!({ "getvpn.dev/group": "wan" });
-    let settings = |labels: &Value| json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "settings", "labels": labels } });
-    create(&settings(&ours)).expect("an object of a group");
+    let create = |object: &Value| dry_run(&["create", "-f", "-"], object);
+    let group_labels = json!({ "getvpn.dev/group": "wan" });
+    let config_map = |labels: &Value| json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "settings", "labels": labels } });
+    create(&config_map(&group_labels)).expect("an object of a group");
     let token = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
-        "metadata": { "name": "token", "labels": ours, "annotations": { "kubernetes.io/service-account.name": "default" } },
+        "metadata": { "name": "token", "labels": group_labels, "annotations": { "kubernetes.io/service-account.name": "default" } },
     });
-    let set = |account: &str, volumes: &Value| {
+    let stateful_set = |account: &str, volumes: &Value| {
         json!({
-            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "wan-ks", "labels": ours },
-            "spec": { "serviceName": "wan-ks", "selector": { "matchLabels": ours }, "template": {
-                "metadata": { "labels": ours },
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "wan-ks", "labels": group_labels },
+            "spec": { "serviceName": "wan-ks", "selector": { "matchLabels": group_labels }, "template": {
+                "metadata": { "labels": group_labels },
                 "spec": {
                     "serviceAccountName": account, "automountServiceAccountToken": false, "volumes": volumes,
                     "containers": [{ "name": "keyserver", "image": "keyserver" }],
@@ -108,31 +108,37 @@ fn the_operators_account_can_change_nothing_that_is_not_getvpns() {
             } },
         })
     };
-    create(&set("wan-ks", &json!([]))).expect("key servers");
-    let of_node = json!([{ "name": "node", "hostPath": { "path": "/" } }]);
-    let of_system = ["delete", "-n", "kube-system"];
-    let dns = [of_system.as_slice(), &["service", "kube-dns"]].concat();
-    let pods = [of_system.as_slice(), &["pods", "--all"]].concat();
-    for (said, words) in [
-        (create(&settings(&json!({}))), "only change objects"),
+    create(&stateful_set("wan-ks", &json!([]))).expect("key servers");
+    let host_path_volume = json!([{ "name": "node", "hostPath": { "path": "/" } }]);
+    let delete_in_kube_system = ["delete", "-n", "kube-system"];
+    let dns = [delete_in_kube_system.as_slice(), &["service", "kube-dns"]].concat();
+    let pods = [delete_in_kube_system.as_slice(), &["pods", "--all"]].concat();
+    for (result, expected) in [
+        (create(&config_map(&json!({}))), "only change objects"),
         (create(&token), "tokens of other accounts"),
-        (create(&set("default", &json!([]))), "service account"),
-        (create(&set("wan-ks", &of_node)), "nothing of their node"),
-        (ask(&pods, &Value::Null), "only change objects"),
-        (ask(&dns, &Value::Null), "cannot delete resource"),
+        (
+            create(&stateful_set("default", &json!([]))),
+            "service account",
+        ),
+        (
+            create(&stateful_set("wan-ks", &host_path_volume)),
+            "nothing of their node",
+        ),
+        (dry_run(&pods, &Value::Null), "only change objects"),
+        (dry_run(&dns, &Value::Null), "cannot delete resource"),
     ] {
-        let refusal = said.expect_err(words);
-        assert!(refusal.contains(words), "{refusal}");
+        let rejection = result.expect_err(expected);
+        assert!(rejection.contains(expected), "{rejection}");
     }
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_tenant_can_neither_join_nor_read_the_group_of_another() {
-    let cluster = Cluster::running().expect("a cluster");
+fn tenant_can_neither_join_nor_read_another_tenants_group() {
+    let cluster = Cluster::connect().expect("a cluster");
     let blue = Namespace::new(&cluster, "e2e-blue").expect("a namespace");
     let red = Namespace::new(&cluster, "e2e-red").expect("a namespace");
-    blue.apply(&group("wan", 1)).expect("applied");
+    blue.apply(&group_manifest("wan", 1)).expect("applied");
     red.kubectl(&[
         "create",
         "rolebinding",
@@ -148,12 +154,12 @@ fn a_tenant_can_neither_join_nor_read_the_group_of_another() {
         ("create", "pods/portforward"),
     ] {
         // The API server picks up a new RoleBinding asynchronously, so poll.
-        Cluster::wait_for(&format!("red to {verb} {resource}"), LIMIT, || {
-            Ok(may(&cluster, "red", &red.name, verb, resource).then_some(()))
+        Cluster::wait_for(&format!("red to {verb} {resource}"), TIMEOUT, || {
+            Ok(is_allowed(&cluster, "red", &red.name, verb, resource).then_some(()))
         })
         .expect("in its own namespace");
         assert!(
-            !may(&cluster, "red", &blue.name, verb, resource),
+            !is_allowed(&cluster, "red", &blue.name, verb, resource),
             "{verb} {resource}"
         );
     }
@@ -167,21 +173,27 @@ spec: { groupRef: { name: wan }, podSelector: {} }
 ",
     )
     .expect("applied");
-    Cluster::wait_for("the rejection", LIMIT, || {
+    Cluster::wait_for("the rejection", TIMEOUT, || {
         let object = red.json(&["groupmember", "intruder"])?;
         let conditions = object["status"]["conditions"]
             .as_array()
             .cloned()
             .unwrap_or_default();
-        let said = conditions.iter().any(|one| {
-            one["message"]
+        let reported = conditions.iter().any(|condition| {
+            condition["message"]
                 .to_string()
                 .contains("no GetVpnGroup `wan` in this namespace")
         });
-        Ok(said.then_some(()))
+        Ok(reported.then_some(()))
     })
     .expect("a condition reports the missing group");
     // Only administrators of the operator's namespace can read the CA keys that issue member
     // certificates.
-    assert!(!may(&cluster, "red", SYSTEM, "get", "secrets"));
+    assert!(!is_allowed(
+        &cluster,
+        "red",
+        OPERATOR_NAMESPACE,
+        "get",
+        "secrets"
+    ));
 }

@@ -5,41 +5,41 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod, pod_network};
+use e2e::cluster::{Cluster, ClusterCapture, Namespace, group_manifest, member_pod, pod_network};
 use serde_json::{Value, json};
 
 use crate::NODES;
-use crate::node_members::nodes_labelled;
+use crate::node_members::wait_for_node_labels;
 
-const LIMIT: Duration = Duration::from_secs(400);
-const FRONT: &str = "e2e-roster-front";
-const BACK: &str = "e2e-roster-back";
+const TIMEOUT: Duration = Duration::from_secs(400);
+const FRONT_NAMESPACE: &str = "e2e-roster-front";
+const BACK_NAMESPACE: &str = "e2e-roster-back";
 /// A port that only members use, so that the capture can check their traffic before their addresses
 /// are known.
 const MEMBERS_PORT: u16 = 7391;
 const HOST_PORT: u16 = 7392;
 
 /// Returns the manifest of a pod that serves HTTP on port 8080 and echoes UDP.
-fn server(name: &str, group: &str, node: &str) -> String {
+fn server_pod(name: &str, group: &str, node: &str) -> String {
     let script = format!("probe udp-serve {MEMBERS_PORT} & exec probe tcp-serve 8080");
     let ports = format!("ports: [{{ containerPort: 8080, hostPort: {HOST_PORT} }}]");
-    let more = if name == "far" { &ports } else { "" };
-    let pod = member_pod(name, group, node, &["sh", "-c", &script], more);
+    let extra = if name == "far" { &ports } else { "" };
+    let pod = member_pod(name, group, node, &["sh", "-c", &script], extra);
     pod.replace("labels: {", "labels: { role: server,")
 }
 
-fn service(name: &str, selector: &Value, more: &Value) -> String {
-    let mut spec = more.clone();
+fn service_manifest(name: &str, selector: &Value, extra: &Value) -> String {
+    let mut spec = extra.clone();
     spec["selector"] = selector.clone();
     spec["ports"] = json!([{ "port": 80, "targetPort": 8080 }]);
     json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec })
         .to_string()
 }
 
-fn probe(space: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> {
+fn probe(namespace: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> {
     let command = [&["probe"], arguments].concat();
-    Ok(serde_json::from_str(&space.cluster.exec(
-        &space.name,
+    Ok(serde_json::from_str(&namespace.cluster.exec(
+        &namespace.name,
         pod,
         "main",
         &command,
@@ -47,8 +47,8 @@ fn probe(space: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> 
 }
 
 /// Sends 60 requests, and returns the names of the pods that responded.
-fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> {
-    let result = probe(space, pod, &["tcp-get", to, "60"])?;
+fn responding_pods(namespace: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> {
+    let result = probe(namespace, pod, &["tcp-get", to, "60"])?;
     ensure!(result["failed"] == 0, "{pod} to {to}: {result}");
     let hosts = result["hosts"].as_object().into_iter().flatten();
     Ok(hosts.map(|(name, _)| name.clone()).collect())
@@ -56,11 +56,11 @@ fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> 
 
 /// Waits until exactly the `expected` pods respond. Services, DNS and kube-proxy lag behind pod
 /// changes.
-fn wait_for_answers(space: &Namespace<'_>, pod: &str, to: &str, expected: &[&str]) {
-    Cluster::wait_for(&format!("responses from {to}"), LIMIT, || {
-        let first = probe(space, pod, &["tcp-get", to, "1"])?;
+fn wait_for_responders(namespace: &Namespace<'_>, pod: &str, to: &str, expected: &[&str]) {
+    Cluster::wait_for(&format!("responses from {to}"), TIMEOUT, || {
+        let first = probe(namespace, pod, &["tcp-get", to, "1"])?;
         ensure!(first["failed"] == 0, "{first}");
-        let found = answering(space, pod, to)?;
+        let found = responding_pods(namespace, pod, to)?;
         ensure!(found == expected, "{found:?}");
         Ok(Some(()))
     })
@@ -69,28 +69,31 @@ fn wait_for_answers(space: &Namespace<'_>, pod: &str, to: &str, expected: &[&str
 
 #[test]
 #[ignore = "needs a cluster"]
-fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on() {
-    let cluster = Cluster::running().expect("a cluster");
-    let [front, back] =
-        [FRONT, BACK].map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+fn members_encrypt_from_first_packet_and_outsiders_stay_reachable() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let [front, back] = [FRONT_NAMESPACE, BACK_NAMESPACE]
+        .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
     let networks = format!("source: {0}, destination: {0}", pod_network());
-    let allowed =
-        format!("groupID: 100\n  allowedNamespaces: {{ from: Selector, names: [{BACK}] }}");
-    let objects = group("wan", 1).replace(&networks, "between: Members");
+    let allowed = format!(
+        "groupID: 100\n  allowedNamespaces: {{ from: Selector, names: [{BACK_NAMESPACE}] }}"
+    );
+    let objects = group_manifest("wan", 1).replace(&networks, "between: Members");
     front
         .apply(&objects.replace("groupID: 100", &allowed))
         .expect("applied");
     let member = json!({
         "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "wan" },
         "spec": {
-            "groupRef": { "name": "wan", "namespace": FRONT },
+            "groupRef": { "name": "wan", "namespace": FRONT_NAMESPACE },
             "podSelector": { "matchLabels": { "app.kubernetes.io/part-of": "wan" } },
             "placement": "Node",
         },
     });
     back.apply(&member.to_string()).expect("applied");
-    nodes_labelled(&back);
-    front.group_ready("wan", LIMIT).expect("key servers");
+    wait_for_node_labels(&back);
+    front
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
 
     let pods = [
         (&front, "client", "wan", NODES[0]),
@@ -98,30 +101,32 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
         (&back, "near", "wan", NODES[0]),
         (&back, "outsider", "none", NODES[1]),
     ];
-    for (space, name, group, node) in pods {
-        let apply = || space.apply(&server(name, group, node)).map(Some);
-        Cluster::wait_for("the pod to be admitted", LIMIT, apply).expect("admitted");
+    for (namespace, name, group, node) in pods {
+        let apply = || namespace.apply(&server_pod(name, group, node)).map(Some);
+        Cluster::wait_for("the pod to be admitted", TIMEOUT, apply).expect("admitted");
     }
-    let [client, far, near, outsider] =
-        pods.map(|(space, name, ..)| space.pod_ready(name, LIMIT).expect("ready"));
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([client, far, near]);
-    watch.protect_port(MEMBERS_PORT);
+    let [client, far, near, outsider] = pods
+        .map(|(namespace, name, ..)| namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready"));
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([client, far, near]);
+    watch.expect_encrypted_port(MEMBERS_PORT);
 
-    let (all, one) = (json!({ "role": "server" }), json!({ "app": "far" }));
-    for (name, selector, more) in [
+    let (all, far_only) = (json!({ "role": "server" }), json!({ "app": "far" }));
+    for (name, selector, extra) in [
         ("mixed", &all, json!({})),
         ("local", &all, json!({ "internalTrafficPolicy": "Local" })),
         ("sticky", &all, json!({ "sessionAffinity": "ClientIP" })),
-        ("public", &one, json!({ "type": "NodePort" })),
+        ("public", &far_only, json!({ "type": "NodePort" })),
     ] {
-        back.apply(&service(name, selector, &more))
+        back.apply(&service_manifest(name, selector, &extra))
             .expect("applied");
     }
     front
-        .apply(&server("reference", "none", NODES[0]))
+        .apply(&server_pod("reference", "none", NODES[0]))
         .expect("applied");
-    front.pod_ready("reference", LIMIT).expect("ready");
+    front
+        .wait_for_pod_ready("reference", TIMEOUT)
+        .expect("ready");
     let node_port =
         back.json(&["service", "public"]).expect("a Service")["spec"]["ports"][0]["nodePort"]
             .clone();
@@ -131,37 +136,45 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
     });
     // A member reaches the same endpoints as a pod without getvpn on the same node.
     for pod in ["client", "reference"] {
-        wait_for_answers(
+        wait_for_responders(
             &front,
             pod,
-            &format!("mixed.{BACK}:80"),
+            &format!("mixed.{BACK_NAMESPACE}:80"),
             &["far", "near", "outsider"],
         );
-        wait_for_answers(&front, pod, &format!("local.{BACK}:80"), &["near"]);
+        wait_for_responders(
+            &front,
+            pod,
+            &format!("local.{BACK_NAMESPACE}:80"),
+            &["near"],
+        );
         for node_port in &node_ports {
-            wait_for_answers(&front, pod, node_port, &["far"]);
+            wait_for_responders(&front, pod, node_port, &["far"]);
         }
-        Cluster::wait_for("one endpoint for a client with affinity", LIMIT, || {
-            Ok((answering(&front, pod, &format!("sticky.{BACK}:80"))?.len() == 1).then_some(()))
+        Cluster::wait_for("one endpoint for a client with affinity", TIMEOUT, || {
+            Ok(
+                (responding_pods(&front, pod, &format!("sticky.{BACK_NAMESPACE}:80"))?.len() == 1)
+                    .then_some(()),
+            )
         })
         .expect("affinity");
     }
     // The test cluster's CNI plugin does not support host ports, so the reference pod cannot be
     // compared here.
     let (node, _) = node_ports[1].split_once(':').expect("a port");
-    wait_for_answers(&front, "client", &format!("{node}:{HOST_PORT}"), &["far"]);
-    wait_for_answers(&back, "outsider", &format!("{client}:8080"), &["client"]);
-    wait_for_answers(&back, "far", &format!("{outsider}:8080"), &["outsider"]);
+    wait_for_responders(&front, "client", &format!("{node}:{HOST_PORT}"), &["far"]);
+    wait_for_responders(&back, "outsider", &format!("{client}:8080"), &["client"]);
+    wait_for_responders(&back, "far", &format!("{outsider}:8080"), &["outsider"]);
 
     // New pods that send immediately after starting get responses to their datagrams.
     let stream =
         |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 3; exec sleep 86400");
-    let new = [
+    let new_pods = [
         (&front, "new-sidecar", near),
         (&back, "new-on-node", client),
     ];
-    for (space, name, to) in new {
-        space
+    for (namespace, name, to) in new_pods {
+        namespace
             .apply(&member_pod(
                 name,
                 "wan",
@@ -171,9 +184,9 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
             ))
             .expect("applied");
     }
-    for (space, name, _) in new {
-        let result: Value = Cluster::wait_for("the result of a new pod", LIMIT, || {
-            Ok(serde_json::from_str(&space.kubectl(&["logs", name, "-c", "main"])?).ok())
+    for (namespace, name, _) in new_pods {
+        let result: Value = Cluster::wait_for("the result of a new pod", TIMEOUT, || {
+            Ok(serde_json::from_str(&namespace.kubectl(&["logs", name, "-c", "main"])?).ok())
         })
         .expect("a result");
         // On a busy machine, the last responses may arrive too late to be counted.
@@ -182,7 +195,7 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
 
     // These datagrams fit the MTU of the pod's interface but exceed the MTU of the TUN device. The
     // first datagram triggers path MTU discovery.
-    Cluster::wait_for("large datagrams", LIMIT, || {
+    Cluster::wait_for("large datagrams", TIMEOUT, || {
         let result = probe(
             &front,
             "client",
@@ -199,6 +212,9 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
     })
     .expect("delivered");
 
-    let seen = watch.finish().expect("a complete capture");
-    assert!(seen.esp > 500 && seen.clear == 0, "{seen:?}");
+    let captured = watch.finish().expect("a complete capture");
+    assert!(
+        captured.esp > 500 && captured.plaintext == 0,
+        "{captured:?}"
+    );
 }

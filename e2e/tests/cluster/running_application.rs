@@ -6,29 +6,29 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, Seen, member_pod};
+use e2e::cluster::{Cluster, ClusterCapture, Namespace, PacketCounts, PodNetns, member_pod};
 use serde_json::{Value, json};
 
 use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::{self, Load, PORT};
 
-const LIMIT: Duration = Duration::from_secs(200);
+const TIMEOUT: Duration = Duration::from_secs(200);
 /// Namespaces of the application tiers. The pods of each tier call the pods of the next tier.
 const TIERS: [&str; 3] = ["e2e-running-web", "e2e-running-api", "e2e-running-db"];
 /// The namespace that contains the group and the outsider pods.
-const HOME: &str = "e2e-running";
+const GROUP_NAMESPACE: &str = "e2e-running";
 
 /// A namespace with three pods and a Service.
 struct Tier<'a> {
-    space: Namespace<'a>,
-    pods: Vec<(PodNetwork, SocketAddr)>,
+    namespace: Namespace<'a>,
+    pods: Vec<(PodNetns, SocketAddr)>,
     service: SocketAddr,
 }
 
 impl<'a> Tier<'a> {
     fn create(cluster: &'a Cluster, name: &str) -> Namespace<'a> {
-        let space = Namespace::new(cluster, name).expect("a namespace");
+        let namespace = Namespace::new(cluster, name).expect("a namespace");
         cluster
             .kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])
             .expect("labelled");
@@ -43,34 +43,35 @@ impl<'a> Tier<'a> {
                 "",
             )
         });
-        space
+        namespace
             .apply(&format!("{}---\n{service}", pods.join("---\n")))
             .expect("applied");
-        space
+        namespace
     }
 
-    fn start(space: Namespace<'a>) -> Self {
+    fn start(namespace: Namespace<'a>) -> Self {
         let pods = ["pod-0", "pod-1", "pod-2"].map(|name| {
-            let address = space.pod_ready(name, LIMIT).expect("ready");
-            let network = PodNetwork::of(space.cluster, &space.name, name).expect("its network");
+            let address = namespace.wait_for_pod_ready(name, TIMEOUT).expect("ready");
+            let network =
+                PodNetns::attach(namespace.cluster, &namespace.name, name).expect("its network");
             load::serve(&network);
             (network, (address, PORT).into())
         });
         let service =
-            space.json(&["service", "app"]).expect("the Service")["spec"]["clusterIP"].take();
+            namespace.json(&["service", "app"]).expect("the Service")["spec"]["clusterIP"].take();
         let service = (
             serde_json::from_value::<IpAddr>(service).expect("an address"),
             80,
         )
             .into();
         for (network, _) in &pods {
-            Cluster::wait_for("the Service", LIMIT, || {
+            Cluster::wait_for("the Service", TIMEOUT, || {
                 Ok(Some(load::connect(&network.name, service)?))
             })
             .expect("served");
         }
         Self {
-            space,
+            namespace,
             pods: pods.into(),
             service,
         }
@@ -78,7 +79,7 @@ impl<'a> Tier<'a> {
 
     fn patch(&self, kind: &str, name: &str, spec: &Value) {
         let patch = json!({ "spec": spec }).to_string();
-        self.space
+        self.namespace
             .kubectl(&["patch", kind, name, "--type=merge", "-p", &patch])
             .expect("patched");
     }
@@ -102,7 +103,7 @@ impl<'a> NodeFilter<'a> {
         for node in *NODES {
             processes::run(
                 cluster
-                    .on_machine(node, "nft")
+                    .command_on_machine(node, "nft")
                     .arg(format!("table inet {table} {{ chain c {{ {chain} }}; }}")),
             )
             .expect("added");
@@ -116,7 +117,7 @@ impl Drop for NodeFilter<'_> {
         for node in *NODES {
             drop(processes::run(
                 self.0
-                    .on_machine(node, "nft")
+                    .command_on_machine(node, "nft")
                     .args(["delete", "table", "inet", self.1]),
             ));
         }
@@ -140,7 +141,7 @@ impl Application<'_> {
 
     /// Starts the clients. Half of the persistent connections go through Services, and half are
     /// idle. An outsider calls the first tier.
-    fn load(&self) -> Load {
+    fn start_load(&self) -> Load {
         let mut load = Load::default();
         for number in 0..200 {
             let (from, to) = (
@@ -152,31 +153,36 @@ impl Application<'_> {
             } else {
                 to.pods[number / 9 % 3].1
             };
-            load.keep_open(from, target, number % 4 < 2);
+            load.add_persistent_client(from, target, number % 4 < 2);
             if number < 9 {
-                load.reconnect(from, to.service);
+                load.add_reconnecting_client(from, to.service);
             }
         }
-        load.keep_open(&self.home.pods[0].0, self.tiers[0].service, false);
-        load.reconnect(&self.home.pods[0].0, self.tiers[0].service);
+        load.add_persistent_client(&self.home.pods[0].0, self.tiers[0].service, false);
+        load.add_reconnecting_client(&self.home.pods[0].0, self.tiers[0].service);
         load
     }
 
     /// Captures the traffic between the members while every client sends a request.
-    fn capture(&self, load: &Load, phase: &str) -> Seen {
-        let watch = ClusterWatch::start(self.cluster, &*NODES).expect("captures");
-        watch.protect(self.addresses());
+    fn capture(&self, load: &Load, phase: &str) -> PacketCounts {
+        let watch = ClusterCapture::start(self.cluster, &*NODES).expect("captures");
+        watch.add_members(self.addresses());
         load.check(phase);
         watch.finish().expect("a complete capture")
     }
 
     /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and stderr.
-    fn run(&self, command: &str, more: &[&str]) -> (i32, String) {
+    fn run(&self, command: &str, extra_args: &[&str]) -> (i32, String) {
         let (started, arguments) = (
             Instant::now(),
-            [&[command, "namespace", "--timeout=5m"][..], &TIERS, more].concat(),
+            [
+                &[command, "namespace", "--timeout=5m"][..],
+                &TIERS,
+                extra_args,
+            ]
+            .concat(),
         );
-        let (code, output, error) = Plugin::new(&self.home.space).run(&arguments, None);
+        let (code, output, error) = Plugin::new(&self.home.namespace).run(&arguments, None);
         println!("{output}{error}{command} took {:?}", started.elapsed());
         (code, error)
     }
@@ -186,7 +192,7 @@ impl Application<'_> {
             "protect",
             &[
                 "--group",
-                &format!("{HOME}/all"),
+                &format!("{GROUP_NAMESPACE}/all"),
                 "--hold-seconds",
                 hold_seconds,
             ],
@@ -195,11 +201,11 @@ impl Application<'_> {
 
     /// Waits until `kubectl getvpn migration` reports `step` and `state` for a tier, with a reason
     /// that contains `reason`.
-    fn wait_for(&self, tier: usize, step: &str, state: &str, reason: &str) {
+    fn wait_for_step(&self, tier: usize, step: &str, state: &str, reason: &str) {
         let started = Instant::now();
-        Cluster::wait_for(&format!("{step}, {state}, {reason}"), LIMIT, || {
+        Cluster::wait_for(&format!("{step}, {state}, {reason}"), TIMEOUT, || {
             let rows: Vec<Value> = serde_json::from_str(
-                &Plugin::new(&self.home.space)
+                &Plugin::new(&self.home.namespace)
                     .run(&["migration", "-o", "json"], None)
                     .1,
             )?;
@@ -226,15 +232,16 @@ impl Application<'_> {
     fn deny_outsiders(&self) {
         let (db, started) = (&self.tiers[2], Instant::now());
         let (mut allowed, mut third) = (Load::default(), Load::default());
-        allowed.reconnect(&self.home.pods[0].0, db.service);
-        allowed.reconnect(&self.home.pods[1].0, db.pods[0].1);
-        third.reconnect(&self.home.pods[2].0, db.service);
-        let mut preview = Cluster::wait_for("three outsiders", LIMIT, || {
-            let preview = Plugin::new(&db.space).json(&["exposure", "--if-strict"])[0].take();
+        allowed.add_reconnecting_client(&self.home.pods[0].0, db.service);
+        allowed.add_reconnecting_client(&self.home.pods[1].0, db.pods[0].1);
+        third.add_reconnecting_client(&self.home.pods[2].0, db.service);
+        let mut preview = Cluster::wait_for("three outsiders", TIMEOUT, || {
+            let preview = Plugin::new(&db.namespace).json(&["exposure", "--if-strict"])[0].take();
             let flows = preview["flows"].as_array().into_iter().flatten();
-            let peers = operator_core::lists::distinct(flows.filter_map(|it| it["peer"].as_str()));
+            let peers =
+                operator_core::lists::sorted_unique(flows.filter_map(|it| it["peer"].as_str()));
             ensure!(
-                peers == [0, 1, 2].map(|it| format!("{HOME}/pod-{it}")),
+                peers == [0, 1, 2].map(|it| format!("{GROUP_NAMESPACE}/pod-{it}")),
                 "{preview}"
             );
             Ok(Some(preview))
@@ -243,7 +250,7 @@ impl Application<'_> {
         println!(
             "after {:?}: {}",
             started.elapsed(),
-            Plugin::new(&db.space).succeeds(&["exposure", "--if-strict"])
+            Plugin::new(&db.namespace).run_until_ok(&["exposure", "--if-strict"])
         );
         let exceptions = preview["exceptions"]["bypassPods"]
             .as_array_mut()
@@ -254,15 +261,15 @@ impl Application<'_> {
             "protected",
             &json!({ "bypassPods": exceptions, "outsiders": "Deny" }),
         );
-        self.wait_for(
+        self.wait_for_step(
             2,
             "Bidirectional",
             "Waiting",
-            &format!(": `{HOME}/pod-2`\""),
+            &format!(": `{GROUP_NAMESPACE}/pod-2`\""),
         );
         third.check("the third outsider");
         drop(third);
-        self.wait_for(2, "Strict", "Complete", "");
+        self.wait_for_step(2, "Strict", "Complete", "");
         let refused = load::connect(&self.home.pods[2].0.name, db.service).expect_err("refused");
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         load::connect(&db.pods[0].0.name, self.home.pods[2].1)
@@ -293,26 +300,26 @@ impl Application<'_> {
         let blocked = block();
         std::thread::scope(|scope| {
             let protect = scope.spawn(|| self.protect("5"));
-            self.wait_for(0, "InboundOnly", "Waiting", &pair);
-            self.wait_for(1, "Bidirectional", "Complete", "");
+            self.wait_for_step(0, "InboundOnly", "Waiting", &pair);
+            self.wait_for_step(1, "Bidirectional", "Complete", "");
             load.check("held before the step");
             configure(json!({ "holdSeconds": 3600 }));
             drop(blocked);
-            self.wait_for(0, "InboundOptional", "Waiting", "watching");
+            self.wait_for_step(0, "InboundOptional", "Waiting", "watching");
             let _blocked = block();
-            self.wait_for(0, "InboundOnly", "RolledBack", &pair);
+            self.wait_for_step(0, "InboundOnly", "RolledBack", &pair);
             load.check("rolled back");
             let (code, error) = protect.join().expect("no panic");
             assert!(code == 3 && error.contains(&pair), "{error}");
         });
-        self.wait_for(1, "Bidirectional", "Complete", "");
+        self.wait_for_step(1, "Bidirectional", "Complete", "");
         configure(json!({ "holdSeconds": 1 }));
         println!(
             "{}",
-            Plugin::new(&self.home.space).succeeds(&["migration", "--retry"])
+            Plugin::new(&self.home.namespace).run_until_ok(&["migration", "--retry"])
         );
         self.home
-            .space
+            .namespace
             .kubectl(&[
                 "wait",
                 "--for=condition=Migrated",
@@ -326,9 +333,10 @@ impl Application<'_> {
 #[test]
 #[ignore = "needs a cluster"]
 fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
-    let cluster = Cluster::running().expect("a cluster");
-    let spaces = [HOME, TIERS[0], TIERS[1], TIERS[2]].map(|name| Tier::create(&cluster, name));
-    let [home, tiers @ ..] = spaces.map(Tier::start);
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespaces =
+        [GROUP_NAMESPACE, TIERS[0], TIERS[1], TIERS[2]].map(|name| Tier::create(&cluster, name));
+    let [home, tiers @ ..] = namespaces.map(Tier::start);
     let app = Application {
         cluster: &cluster,
         home,
@@ -341,15 +349,15 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
         &app.addresses(),
         "ct state invalid",
     );
-    let load = app.load();
+    let load = app.start_load();
     let expect = |phase: &str, is_encrypted: bool| {
-        let seen = app.capture(&load, phase);
+        let captured = app.capture(&load, phase);
         let (used, unused) = if is_encrypted {
-            (seen.esp, seen.clear)
+            (captured.esp, captured.plaintext)
         } else {
-            (seen.clear, seen.esp)
+            (captured.plaintext, captured.esp)
         };
-        assert!(used > 200 && unused == 0, "{phase}: {seen:?}");
+        assert!(used > 200 && unused == 0, "{phase}: {captured:?}");
     };
     expect("before", false);
     assert_eq!(app.protect("5").0, 0);

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, Namespace, SYSTEM, group, member_pod, pod_process};
+use e2e::cluster::{
+    Cluster, Namespace, OPERATOR_NAMESPACE, find_pod_pid, group_manifest, member_pod,
+};
 use serde_json::Value;
 
 use crate::NODES;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Collects strings that must not leak from a list of Secrets: PEM private keys without their
 /// header lines, and volume sealing keys.
-fn secrets(list: &[Value]) -> BTreeSet<String> {
+fn secret_strings(list: &[Value]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for secret in list {
         for (entry, value) in secret["data"].as_object().into_iter().flatten() {
@@ -21,9 +23,9 @@ fn secrets(list: &[Value]) -> BTreeSet<String> {
             let private = entry.ends_with(".key") || entry == "key.pem" || entry.starts_with("key");
             if private && text.len() > 40 {
                 found.insert(text.to_owned());
-                if let Ok(octets) = serde_json::from_value::<k8s_openapi::ByteString>(value.clone())
+                if let Ok(bytes) = serde_json::from_value::<k8s_openapi::ByteString>(value.clone())
                 {
-                    let plain = String::from_utf8_lossy(&octets.0).into_owned();
+                    let plain = String::from_utf8_lossy(&bytes.0).into_owned();
                     found.extend(
                         plain
                             .lines()
@@ -39,12 +41,14 @@ fn secrets(list: &[Value]) -> BTreeSet<String> {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-secrets").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
-    space
+fn keys_appear_only_in_documented_secrets() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-secrets").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
+    namespace
         .apply(&member_pod(
             "left",
             "wan",
@@ -53,18 +57,24 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
             "",
         ))
         .expect("applied");
-    space.pod_ready("left", LIMIT).expect("ready");
+    namespace
+        .wait_for_pod_ready("left", TIMEOUT)
+        .expect("ready");
 
     // The operator issues the reader certificate only after the key servers report that they
     // support the reader role.
-    let secrets_of = || cluster.items(&["-n", &space.name, "secrets"]);
-    let here = Cluster::wait_for("the reader certificate", LIMIT, || {
-        let here = secrets_of()?;
-        let mut names = here.iter().map(|secret| &secret["metadata"]["name"]);
-        Ok(names.any(|name| name == "wan-reader").then_some(here))
+    let list_secrets = || cluster.items(&["-n", &namespace.name, "secrets"]);
+    let group_secrets = Cluster::wait_for("the reader certificate", TIMEOUT, || {
+        let group_secrets = list_secrets()?;
+        let mut names = group_secrets
+            .iter()
+            .map(|secret| &secret["metadata"]["name"]);
+        Ok(names
+            .any(|name| name == "wan-reader")
+            .then_some(group_secrets))
     })
     .expect("secrets");
-    let names: BTreeSet<&str> = here
+    let names: BTreeSet<&str> = group_secrets
         .iter()
         .filter_map(|secret| secret["metadata"]["name"].as_str())
         .collect();
@@ -76,16 +86,18 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
         "wan-reader",
     ];
     assert_eq!(names, documented.into_iter().collect());
-    let own = cluster.items(&["-n", SYSTEM, "secrets"]).expect("secrets");
-    let mut keys = secrets(&here);
-    keys.extend(secrets(&own));
+    let operator_secrets = cluster
+        .items(&["-n", OPERATOR_NAMESPACE, "secrets"])
+        .expect("secrets");
+    let mut keys = secret_strings(&group_secrets);
+    keys.extend(secret_strings(&operator_secrets));
     assert!(keys.len() > 6, "too few keys to search for: {}", keys.len());
 
     let mut texts: Vec<(String, String)> = Vec::new();
-    let mut text = |what: &str, arguments: &[&str]| {
-        texts.push((what.to_owned(), cluster.kubectl(arguments).expect("read")));
+    let mut text = |source: &str, arguments: &[&str]| {
+        texts.push((source.to_owned(), cluster.kubectl(arguments).expect("read")));
     };
-    let ns = space.name.as_str();
+    let ns = namespace.name.as_str();
     text(
         "resources",
         &[
@@ -115,7 +127,7 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
         "operator's log",
         &[
             "-n",
-            SYSTEM,
+            OPERATOR_NAMESPACE,
             "logs",
             "-l",
             "app.kubernetes.io/component=operator",
@@ -126,31 +138,31 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
         "operator",
         &[
             "-n",
-            SYSTEM,
+            OPERATOR_NAMESPACE,
             "get",
             "deployments,configmaps,leases",
             "-o",
             "yaml",
         ],
     );
-    for (pod, program) in [("wan-ks-0", "keyserver"), ("left", "gm-sidecar")] {
-        let object = space.json(&["pod", pod]).expect("a pod");
-        let process = pod_process(&object, Some(program)).expect("its process");
+    for (pod, binary) in [("wan-ks-0", "keyserver"), ("left", "gm-sidecar")] {
+        let object = namespace.json(&["pod", pod]).expect("a pod");
+        let pid = find_pod_pid(&object, Some(binary)).expect("its process");
         for file in ["environ", "cmdline"] {
-            let octets = fs::read(format!("/proc/{process}/{file}")).expect("readable");
+            let bytes = fs::read(format!("/proc/{pid}/{file}")).expect("readable");
             texts.push((
-                format!("{file} of {program}"),
-                String::from_utf8_lossy(&octets).into_owned(),
+                format!("{file} of {binary}"),
+                String::from_utf8_lossy(&bytes).into_owned(),
             ));
         }
     }
-    for (what, text) in &texts {
-        assert!(!text.is_empty(), "{what}");
+    for (source, text) in &texts {
+        assert!(!text.is_empty(), "{source}");
         for key in &keys {
-            assert!(!text.contains(key.as_str()), "a key is in {what}");
+            assert!(!text.contains(key.as_str()), "a key is in {source}");
         }
-        for mark in ["PRIVATE KEY", "eyJhbGciOi"] {
-            assert!(!text.contains(mark), "`{mark}` is in {what}");
+        for marker in ["PRIVATE KEY", "eyJhbGciOi"] {
+            assert!(!text.contains(marker), "`{marker}` is in {source}");
         }
     }
     println!(

@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, TOOLS, group, ip, member_pod};
+use e2e::cluster::{
+    Cluster, ClusterCapture, Namespace, TOOLS_IMAGE, group_manifest, member_pod, parse_pod_ip,
+};
 use serde_json::Value;
 
 use crate::NODES;
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns the manifests of HTTP servers with kubelet probes, a ClusterIP Service and a headless
 /// Service.
 ///
 /// The probes have long timeouts. A busy machine may not start a process within the default second,
 /// and the kubelet would then restart the containers.
-fn servers(replicas: u8) -> String {
+fn server_manifests(replicas: u8) -> String {
     format!(
         "apiVersion: apps/v1
 kind: Deployment
@@ -29,7 +31,7 @@ spec:
       automountServiceAccountToken: false
       containers:
       - name: main
-        image: {TOOLS}
+        image: {TOOLS_IMAGE}
         command: [probe, tcp-serve, \"8080\"]
         ports: [{{ name: http, containerPort: 8080 }}]
         readinessProbe: {{ httpGet: {{ path: /, port: http }}, periodSeconds: 1, timeoutSeconds: 10 }}
@@ -57,11 +59,11 @@ spec:
 #[test]
 #[ignore = "needs a cluster"]
 fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-services").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    space.apply(&servers(3)).expect("applied");
-    space
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-services").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace.apply(&server_manifests(3)).expect("applied");
+    namespace
         .apply(&member_pod(
             "client",
             "wan",
@@ -70,15 +72,19 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
             "",
         ))
         .expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
     cluster
-        .rolled_out(&space.name, "deployment/server", LIMIT)
+        .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
         .expect("probes by HTTP, TCP and exec pass on protected pods");
-    let client = space.pod_ready("client", LIMIT).expect("ready");
-    let ask = |name: &str, count: &str| -> Value {
+    let client = namespace
+        .wait_for_pod_ready("client", TIMEOUT)
+        .expect("ready");
+    let send_requests = |name: &str, count: &str| -> Value {
         let text = cluster
             .exec(
-                &space.name,
+                &namespace.name,
                 "client",
                 "main",
                 &["probe", "tcp-get", name, count],
@@ -86,36 +92,36 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
             .expect("the probe runs");
         serde_json::from_str(&text).expect("JSON")
     };
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([client]);
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([client]);
     let protect_servers = || {
         let pods = cluster
-            .items(&["-n", &space.name, "pods", "-l", "app=server"])
+            .items(&["-n", &namespace.name, "pods", "-l", "app=server"])
             .expect("pods");
-        watch.protect(pods.iter().filter_map(|pod| ip(pod).ok()));
+        watch.add_members(pods.iter().filter_map(|pod| parse_pod_ip(pod).ok()));
         pods
     };
     protect_servers();
     // The client's Service translation rules and DNS lag slightly behind the endpoints, so poll.
     for name in ["server:80", "direct:8080"] {
-        Cluster::wait_for(&format!("{name} to respond"), LIMIT, || {
-            let answer = ask(name, "1");
-            Ok((answer["failed"] == 0).then_some(()))
+        Cluster::wait_for(&format!("{name} to respond"), TIMEOUT, || {
+            let result = send_requests(name, "1");
+            Ok((result["failed"] == 0).then_some(()))
         })
         .expect("translated or resolved");
     }
 
-    let steady = ask("server:80", "500");
+    let steady = send_requests("server:80", "500");
     println!("three endpoints: {steady}");
     assert_eq!(steady["failed"], 0, "{steady}");
-    let direct = ask("direct:8080", "50");
+    let direct = send_requests("direct:8080", "50");
     assert_eq!(direct["failed"], 0, "a headless name: {direct}");
 
     let changing = std::thread::scope(|scope| {
-        let asking = scope.spawn(|| ask("server:80", "1000"));
+        let client_thread = scope.spawn(|| send_requests("server:80", "1000"));
         for replicas in ["1", "4"] {
             std::thread::sleep(Duration::from_secs(1));
-            space
+            namespace
                 .kubectl(&[
                     "scale",
                     "deployment",
@@ -124,22 +130,22 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
                 ])
                 .expect("scaled");
             cluster
-                .rolled_out(&space.name, "deployment/server", LIMIT)
+                .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
                 .expect("scaled");
             protect_servers();
         }
         let pods = protect_servers();
         // Skip pods that are still terminating after the scale-down.
-        let mut staying = pods
+        let mut live_pods = pods
             .iter()
             .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-        let victim = staying.next().expect("a server")["metadata"]["name"]
+        let victim = live_pods.next().expect("a server")["metadata"]["name"]
             .as_str()
             .expect("a name");
-        space
+        namespace
             .kubectl(&["delete", "pod", victim, "--grace-period=0", "--force"])
             .expect("killed");
-        asking.join().expect("no panic")
+        client_thread.join().expect("no panic")
     });
     println!("while endpoints go 3, 1, 4 and one is killed: {changing}");
     let failed = changing["failed"].as_u64().expect("a count");
@@ -148,11 +154,11 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
         "more requests failed than the killed pod accounts for: {changing}"
     );
     cluster
-        .rolled_out(&space.name, "deployment/server", LIMIT)
+        .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
         .expect("the Deployment recovers");
     // Poll again until the client's Service translation rules match the new endpoints.
-    Cluster::wait_for("every request to succeed again", LIMIT, || {
-        let after = ask("server:80", "200");
+    Cluster::wait_for("every request to succeed again", TIMEOUT, || {
+        let after = send_requests("server:80", "200");
         anyhow::ensure!(after["failed"] == 0, "{after}");
         Ok(Some(()))
     })
@@ -160,27 +166,30 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
 
     let resolved = cluster
         .exec(
-            &space.name,
+            &namespace.name,
             "client",
             "main",
             &["probe", "resolve", "server"],
         )
         .expect("names are resolved");
     assert!(resolved.contains("10."), "{resolved}");
-    let seen = watch.finish().expect("a complete capture");
-    println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
-    assert!(seen.esp > 1000, "{seen:?}");
-    assert_eq!(seen.clear, 0, "{seen:?}");
+    let captured = watch.finish().expect("a complete capture");
+    println!(
+        "{} ESP packets, {} unencrypted",
+        captured.esp, captured.plaintext
+    );
+    assert!(captured.esp > 1000, "{captured:?}");
+    assert_eq!(captured.plaintext, 0, "{captured:?}");
 }
 
 /// Returns the manifest of a pod that belongs to no group.
-fn stranger() -> String {
+fn outsider_pod() -> String {
     member_pod("stranger", "nobody", NODES[0], &["sleep", "86400"], "")
 }
 
 /// Returns the manifests of an etcd pod with a gRPC readiness probe and a headless Service. The DNS
 /// name resolves only while the pod is ready.
-fn database() -> String {
+fn database_manifests() -> String {
     let command = [
         "etcd",
         "--data-dir=/tmp/etcd",
@@ -206,17 +215,17 @@ spec:
 }
 
 /// A shell script that writes 100 etcd keys and counts them.
-const WRITE_AND_COUNT: &str = "for i in $(seq 100); do etcdctl put entry$i $i >/dev/null || exit 1; done; etcdctl get --prefix entry --keys-only | grep -c entry";
+const WRITE_AND_COUNT_SCRIPT: &str = "for i in $(seq 100); do etcdctl put entry$i $i >/dev/null || exit 1; done; etcdctl get --prefix entry --keys-only | grep -c entry";
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as_before() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-database").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    space.apply(&database()).expect("applied");
-    space.apply(&stranger()).expect("applied");
-    space
+fn headless_service_grpc_probe_and_dns_work_for_protected_database() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-database").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace.apply(&database_manifests()).expect("applied");
+    namespace.apply(&outsider_pod()).expect("applied");
+    namespace
         .apply(&member_pod(
             "client",
             "wan",
@@ -225,17 +234,23 @@ fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as
             "",
         ))
         .expect("applied");
-    space.group_ready("wan", LIMIT).expect("key servers");
-    let server = space
-        .pod_ready("database", LIMIT)
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("key servers");
+    let server = namespace
+        .wait_for_pod_ready("database", TIMEOUT)
         .expect("the gRPC readiness probe passes");
-    let client = space.pod_ready("client", LIMIT).expect("ready");
-    space.pod_ready("stranger", LIMIT).expect("ready");
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect([client, server]);
+    let client = namespace
+        .wait_for_pod_ready("client", TIMEOUT)
+        .expect("ready");
+    namespace
+        .wait_for_pod_ready("stranger", TIMEOUT)
+        .expect("ready");
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members([client, server]);
     let counted = cluster
         .exec(
-            &space.name,
+            &namespace.name,
             "client",
             "main",
             &[
@@ -245,22 +260,22 @@ fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as
                 "ETCDCTL_COMMAND_TIMEOUT=60s",
                 "sh",
                 "-c",
-                WRITE_AND_COUNT,
+                WRITE_AND_COUNT_SCRIPT,
             ],
         )
         .expect("written and read");
     assert_eq!(counted.trim(), "100");
-    let seen = watch.finish().expect("a complete capture");
+    let captured = watch.finish().expect("a complete capture");
     println!(
         "database: {} ESP packets, {} unencrypted",
-        seen.esp, seen.clear
+        captured.esp, captured.plaintext
     );
-    assert!(seen.esp > 400, "{seen:?}");
-    assert_eq!(seen.clear, 0, "{seen:?}");
+    assert!(captured.esp > 400, "{captured:?}");
+    assert_eq!(captured.plaintext, 0, "{captured:?}");
     for pod in ["stranger", "client"] {
         let text = cluster
             .exec(
-                &space.name,
+                &namespace.name,
                 pod,
                 "main",
                 &["probe", "resolve-rate", "database", "3"],

@@ -6,24 +6,26 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use e2e::cluster::quickstart::{Quickstart, WITH_GROUP};
+use e2e::cluster::quickstart::{EXAMPLE_WITH_GROUP, Quickstart};
 use e2e::cluster::{
-    Cluster, ClusterWatch, Namespace, PodNetwork, SYSTEM, TOOLS, earlier_tests_are_gone, group,
-    member_pod,
+    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, PodNetns, TOOLS_IMAGE,
+    delete_test_namespaces, group_manifest, member_pod,
 };
-use e2e::traffic::{Plan, Traffic};
+use e2e::traffic::{Traffic, TrafficConfig};
 
 use crate::NODES;
-use crate::disruption::process;
-use crate::node_members::{add_on_nodes, ping, placed, registered};
+use crate::disruption::find_process;
+use crate::node_members::{
+    add_node_group_member, group_label_for_node, ping, wait_for_registered_pods,
+};
 
-const LIMIT: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Cluster-scoped resource kinds that an installation creates.
-const CLUSTER_KINDS: &str = "customresourcedefinitions,mutatingwebhookconfigurations,validatingwebhookconfigurations,\
+const CLUSTER_SCOPED_KINDS: &str = "customresourcedefinitions,mutatingwebhookconfigurations,validatingwebhookconfigurations,\
 validatingadmissionpolicies,validatingadmissionpolicybindings,clusterroles,clusterrolebindings";
 
-fn charts(path: &str) -> String {
+fn chart_path(path: &str) -> String {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../charts")
         .join(path)
@@ -32,23 +34,23 @@ fn charts(path: &str) -> String {
 }
 
 fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
-    let output = Command::new(e2e_cluster::kubectl::helm(&cluster.place)?)
+    let output = Command::new(e2e_cluster::kubectl::helm_path(&cluster.paths)?)
         .arg("--kubeconfig")
-        .arg(cluster.place.kubeconfig())
-        .args(["--namespace", SYSTEM])
+        .arg(cluster.paths.kubeconfig())
+        .args(["--namespace", OPERATOR_NAMESPACE])
         .args(arguments)
         .stderr(Stdio::piped())
         .output()
         .context("helm")?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("helm {}: {}", arguments.join(" "), said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("helm {}: {}", arguments.join(" "), stderr.trim());
     }
     Ok(String::from_utf8(output.stdout)?)
 }
 
 fn install(cluster: &Cluster) {
-    let chart = charts("getvpn");
+    let chart = chart_path("getvpn");
     let arguments = [
         "upgrade",
         "--install",
@@ -65,9 +67,9 @@ fn install(cluster: &Cluster) {
 }
 
 /// Lists getvpn's cluster-scoped objects, including the operator's namespace.
-fn traces(cluster: &Cluster) -> Vec<String> {
+fn cluster_leftovers(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
-    for kinds in [CLUSTER_KINDS, "namespaces"] {
+    for kinds in [CLUSTER_SCOPED_KINDS, "namespaces"] {
         let names = cluster.kubectl(&["get", kinds, "-o", "name"]);
         let names = names.expect("a list");
         found.extend(
@@ -83,10 +85,13 @@ fn traces(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Lists getvpn's files and labels on the nodes.
-fn on_nodes(cluster: &Cluster) -> Vec<String> {
+fn node_leftovers(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     for node in *NODES {
-        let root = PathBuf::from(format!("/proc/{}/root", process(cluster, "init", node).pid));
+        let root = PathBuf::from(format!(
+            "/proc/{}/root",
+            find_process(cluster, "init", node).pid
+        ));
         for directory in ["var/lib/cni/net.d", "var/lib/cni/bin", "run/getvpn/node"] {
             let entries = std::fs::read_dir(root.join(directory)).expect("a directory");
             let paths = entries.flatten().map(|it| it.path().display().to_string());
@@ -99,7 +104,7 @@ fn on_nodes(cluster: &Cluster) -> Vec<String> {
     found
 }
 
-fn remove_definitions(cluster: &Cluster) {
+fn delete_crds(cluster: &Cluster) {
     cluster
         .kubectl(&[
             "delete",
@@ -112,51 +117,56 @@ fn remove_definitions(cluster: &Cluster) {
         .expect("the CRDs are deleted");
 }
 
-fn remove_namespace(cluster: &Cluster) {
+fn delete_operator_namespace(cluster: &Cluster) {
     cluster
-        .kubectl(&["delete", "namespace", SYSTEM, "--timeout=300s"])
+        .kubectl(&["delete", "namespace", OPERATOR_NAMESPACE, "--timeout=300s"])
         .expect("the operator's namespace is deleted");
 }
 
 /// Asserts that pods still start in a namespace with the injection label after getvpn is
 /// uninstalled.
-fn pods_start(space: &Namespace<'_>) {
+fn assert_pods_start(namespace: &Namespace<'_>) {
     let pod = format!(
-        "{{apiVersion: v1, kind: Pod, metadata: {{name: free}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {TOOLS}, command: [sleep, \"600\"]}}]}}}}"
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: free}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {TOOLS_IMAGE}, command: [sleep, \"600\"]}}]}}}}"
     );
-    space.apply(&pod).expect("the pod is admitted");
-    space.pod_ready("free", LIMIT).expect("started");
-    space.kubectl(&["delete", "pod", "free"]).expect("deleted");
+    namespace.apply(&pod).expect("the pod is admitted");
+    namespace
+        .wait_for_pod_ready("free", TIMEOUT)
+        .expect("started");
+    namespace
+        .kubectl(&["delete", "pod", "free"])
+        .expect("deleted");
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_nothing() {
-    let cluster = Cluster::running().expect("a cluster");
-    earlier_tests_are_gone(&cluster)
+fn helm_upgrade_loses_no_packets_and_uninstall_leaves_nothing() {
+    let cluster = Cluster::connect().expect("a cluster");
+    delete_test_namespaces(&cluster)
         .expect("groups of earlier tests are deleted while the operator still runs");
     helm(&cluster, &["test", "getvpn", "--timeout", "400s"]).expect("helm test passes");
 
-    let space = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    add_on_nodes(&space, "");
+    let namespace = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    add_node_group_member(&namespace, "");
     for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
-        space
+        namespace
             .apply(&member_pod(
                 pod,
-                placed(node),
+                group_label_for_node(node),
                 node,
                 &["sleep", "86400"],
                 "",
             ))
             .expect("applied");
     }
-    let addresses = ["left", "right"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
-    let networks =
-        ["left", "right"].map(|pod| PodNetwork::of(&cluster, &space.name, pod).expect("network"));
-    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
-    watch.protect(addresses);
-    let traffic = Traffic::start(&Plan {
+    let addresses =
+        ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+    let networks = ["left", "right"]
+        .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("network"));
+    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+    watch.add_members(addresses);
+    let traffic = Traffic::start(&TrafficConfig {
         from: (networks[0].name.clone(), addresses[0]),
         to: (networks[1].name.clone(), addresses[1]),
         port: 7000,
@@ -164,7 +174,7 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
         size: 200,
     })
     .expect("traffic");
-    let chart = charts("getvpn");
+    let chart = chart_path("getvpn");
     for level in ["debug", "info"] {
         let level = format!("operator.logLevel={level}");
         let arguments = [
@@ -182,24 +192,28 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
         helm(&cluster, &arguments).expect("upgraded");
     }
     let report = traffic.stop().expect("a report");
-    let seen = watch.finish().expect("a complete capture");
-    println!("two upgrades of the release: {report:?}, {seen:?}");
-    assert_eq!((report.lost(), seen.clear), (0, 0), "{report:?} {seen:?}");
+    let captured = watch.finish().expect("a complete capture");
+    println!("two upgrades of the release: {report:?}, {captured:?}");
+    assert_eq!(
+        (report.lost(), captured.plaintext),
+        (0, 0),
+        "{report:?} {captured:?}"
+    );
 
     // The live objects match the chart, so GitOps tools see no drift.
     let manifest = helm(&cluster, &["get", "manifest", "getvpn"]).expect("the manifest");
     let difference = cluster
-        .kubectl_with(&["diff", "-f", "-"], &manifest)
+        .kubectl_with_input(&["diff", "-f", "-"], &manifest)
         .expect("no difference");
     assert_eq!(difference, "");
 
-    assert_ne!(on_nodes(&cluster), Vec::<String>::new());
+    assert_ne!(node_leftovers(&cluster), Vec::<String>::new());
     // Uninstall in the documented order: user resources, the Helm release, the CRDs, then the
     // namespace.
-    space
+    namespace
         .kubectl(&["delete", "pods", "--all", "--wait"])
         .expect("the pods are deleted");
-    space
+    namespace
         .kubectl(&[
             "delete",
             "groupmembers,securityassociations,getvpngroups",
@@ -208,50 +222,53 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
         ])
         .expect("no finalizer hangs");
     helm(&cluster, &["uninstall", "getvpn", "--wait"]).expect("uninstalled");
-    remove_definitions(&cluster);
-    remove_namespace(&cluster);
-    assert_eq!(traces(&cluster), Vec::<String>::new());
-    assert_eq!(on_nodes(&cluster), Vec::<String>::new());
-    pods_start(&space);
+    delete_crds(&cluster);
+    delete_operator_namespace(&cluster);
+    assert_eq!(cluster_leftovers(&cluster), Vec::<String>::new());
+    assert_eq!(node_leftovers(&cluster), Vec::<String>::new());
+    assert_pods_start(&namespace);
 
-    kustomize(&cluster, &space);
-    pods_older_than_the_installation_join(&cluster, &space);
+    check_kustomize_install(&cluster, &namespace);
+    assert_preexisting_pods_join(&cluster, &namespace);
 }
 
 /// Starts pods, reinstalls getvpn, and asserts that the pods join even though getvpn's CNI plugin
 /// never ran for them.
-fn pods_older_than_the_installation_join(cluster: &Cluster, space: &Namespace<'_>) {
+fn assert_preexisting_pods_join(cluster: &Cluster, namespace: &Namespace<'_>) {
     for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
         let pod = member_pod(pod, "late", node, &["sleep", "86400"], "");
-        space.apply(&pod).expect("applied");
+        namespace.apply(&pod).expect("applied");
     }
-    let addresses = ["left", "right"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
+    let addresses =
+        ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
     install(cluster);
-    let objects = group("late", 1) + "  placement: Node\n";
-    space.apply(&objects).expect("applied");
-    space.group_ready("late", LIMIT).expect("served");
-    registered(space, "late", 2);
-    let answers = || ping(space, "left", addresses[1]).map(Some);
-    Cluster::wait_for("both to have keys", LIMIT, answers).expect("members");
-    let watch = ClusterWatch::start(cluster, &*NODES).expect("captures");
-    watch.protect(addresses);
-    answers().expect("ping succeeds");
-    let seen = watch.finish().expect("a complete capture");
-    assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+    let objects = group_manifest("late", 1) + "  placement: Node\n";
+    namespace.apply(&objects).expect("applied");
+    namespace
+        .wait_for_group_ready("late", TIMEOUT)
+        .expect("served");
+    wait_for_registered_pods(namespace, "late", 2);
+    let try_ping = || ping(namespace, "left", addresses[1]).map(Some);
+    Cluster::wait_for("both to have keys", TIMEOUT, try_ping).expect("members");
+    let watch = ClusterCapture::start(cluster, &*NODES).expect("captures");
+    watch.add_members(addresses);
+    try_ping().expect("ping succeeds");
+    let captured = watch.finish().expect("a complete capture");
+    assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
 }
 
 /// Installs getvpn with Kustomize on a clean cluster, checks it, and uninstalls it again.
-fn kustomize(cluster: &Cluster, space: &Namespace<'_>) {
-    let base = charts("kustomize/base");
+fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
+    let base = chart_path("kustomize/base");
     let apply = ["apply", "--server-side", "-k", &base];
     cluster.kubectl(&apply).expect("applied");
     cluster
-        .rolled_out(SYSTEM, "deployment/getvpn-operator", LIMIT)
+        .wait_for_rollout(OPERATOR_NAMESPACE, "deployment/getvpn-operator", TIMEOUT)
         .expect("the operator runs");
-    let quickstart = Quickstart::prepare(cluster, WITH_GROUP).expect("prepared");
+    let quickstart = Quickstart::prepare(cluster, EXAMPLE_WITH_GROUP).expect("prepared");
     quickstart.apply().expect("the example runs");
-    let seen = quickstart.capture().expect("a capture");
-    assert!(seen.esp > 20 && seen.clear == 0, "{seen:?}");
+    let captured = quickstart.capture().expect("a capture");
+    assert!(captured.esp > 20 && captured.plaintext == 0, "{captured:?}");
     let difference = cluster
         .kubectl(&["diff", "--server-side", "-k", &base])
         .expect("no difference");
@@ -266,6 +283,6 @@ fn kustomize(cluster: &Cluster, space: &Namespace<'_>) {
             "--timeout=300s",
         ])
         .expect("removed");
-    assert_eq!(traces(cluster), Vec::<String>::new());
-    pods_start(space);
+    assert_eq!(cluster_leftovers(cluster), Vec::<String>::new());
+    assert_pods_start(namespace);
 }

@@ -6,44 +6,46 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, SYSTEM, group, member_pod};
-use e2e::traffic::{Plan, Report, Traffic};
+use e2e::cluster::{
+    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, PodNetns, group_manifest, member_pod,
+};
+use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
 use e2e_cluster::{kubectl, load};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::NODES;
-use crate::node_members::{add_on_nodes, placed};
-use crate::pre_shared_keys::blocks;
+use crate::node_members::{add_node_group_member, group_label_for_node};
+use crate::pre_shared_keys::code_blocks;
 
-const LIMIT: Duration = Duration::from_secs(400);
-const PAGE: &str = include_str!("../../../docs/how-to/upgrade.md");
+const TIMEOUT: Duration = Duration::from_secs(400);
+const UPGRADE_GUIDE: &str = include_str!("../../../docs/how-to/upgrade.md");
 
 /// The shell of a user who upgrades. It runs in the directory with the new release's files and has
 /// the new plugin on its PATH.
-struct Shell<'a> {
-    space: &'a Namespace<'a>,
-    files: PathBuf,
+struct UpgradeShell<'a> {
+    namespace: &'a Namespace<'a>,
+    release_dir: PathBuf,
     version: String,
     home: TempDir,
 }
 
-impl<'a> Shell<'a> {
-    fn new(space: &'a Namespace<'a>) -> Result<Self> {
+impl<'a> UpgradeShell<'a> {
+    fn new(namespace: &'a Namespace<'a>) -> Result<Self> {
         let shell = Self {
-            space,
-            files: std::env::var("GETVPN_UPGRADE_FILES")?.into(),
+            namespace,
+            release_dir: std::env::var("GETVPN_UPGRADE_FILES")?.into(),
             version: std::env::var("GETVPN_UPGRADE_VERSION")?,
             home: tempfile::tempdir()?,
         };
         std::fs::copy(
-            space.cluster.place.kubeconfig(),
+            namespace.cluster.paths.kubeconfig(),
             shell.home.path().join("kubeconfig"),
         )?;
         shell.run(&format!(
             "kubectl config set-context --current --namespace {}\n\
              tar -xzf kubectl-getvpn-{}-linux-{}.tar.gz -C \"$HOME\" kubectl-getvpn",
-            space.name,
+            namespace.name,
             shell.version,
             architecture(),
         ))?;
@@ -52,12 +54,12 @@ impl<'a> Shell<'a> {
 
     fn run(&self, commands: &str) -> Result<String> {
         let home = self.home.path();
-        let tools = kubectl::program(&self.space.cluster.place)?.with_file_name("");
+        let tools = kubectl::kubectl_path(&self.namespace.cluster.paths)?.with_file_name("");
         let path = format!("{}:{}:/usr/bin:/bin", home.display(), tools.display());
         let output = processes::run(
             Command::new("sh")
                 .args(["-e", "-c", commands])
-                .current_dir(&self.files)
+                .current_dir(&self.release_dir)
                 .env("HOME", home)
                 .env("KUBECONFIG", home.join("kubeconfig"))
                 .env("PATH", path),
@@ -68,14 +70,14 @@ impl<'a> Shell<'a> {
 
     /// Runs a code block from the guide, after replacing the version in its file names with the
     /// version under test.
-    fn follow(&self, block: &str) {
+    fn run_guide_block(&self, block: &str) {
         let commands = block.replace(env!("CARGO_PKG_VERSION"), &self.version);
         self.run(&commands).expect("the guide's commands succeed");
     }
 
     fn import_images(&self) {
         let name = format!("getvpn-images-{}-{}.tar", self.version, architecture());
-        load::load(&self.space.cluster.place, &self.files.join(name)).expect("imported");
+        load::load(&self.namespace.cluster.paths, &self.release_dir.join(name)).expect("imported");
     }
 }
 
@@ -88,63 +90,69 @@ fn architecture() -> &'static str {
 }
 
 /// Waits until every key server runs `image` and the group is ready.
-fn served_by(space: &Namespace<'_>, image: &str) {
-    Cluster::wait_for(&format!("key servers from {image}"), LIMIT, || {
-        let pods = space.cluster.items(&[
+fn wait_for_key_server_image(namespace: &Namespace<'_>, image: &str) {
+    Cluster::wait_for(&format!("key servers from {image}"), TIMEOUT, || {
+        let pods = namespace.cluster.items(&[
             "-n",
-            &space.name,
+            &namespace.name,
             "pods",
             "-l",
             "getvpn.dev/role=key-server",
         ])?;
-        let others = pods.iter().filter(|pod| {
+        let outdated = pods.iter().filter(|pod| {
             let running = pod["spec"]["containers"][0]["image"].as_str();
             running.is_none_or(|running| !running.ends_with(image))
         });
-        if pods.len() != 3 || others.count() > 0 {
+        if pods.len() != 3 || outdated.count() > 0 {
             bail!("{} key servers, not all with this image", pods.len());
         }
         Ok(Some(()))
     })
     .expect("replaced");
-    space.group_ready("wan", LIMIT).expect("served");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("served");
 }
 
 /// Two member pods and the port for test traffic between them.
-struct Pair<'a> {
-    space: &'a Namespace<'a>,
+struct MemberPair<'a> {
+    namespace: &'a Namespace<'a>,
     names: [&'a str; 2],
     port: u16,
 }
 
-impl<'a> Pair<'a> {
+impl<'a> MemberPair<'a> {
     /// Sends traffic while `action` runs, and at least 1,000 packets. Returns the traffic report
     /// and the number of plaintext packets captured.
-    fn send(&self, meanwhile: impl FnOnce()) -> Result<(Report, u64)> {
-        let Self { space, names, port } = self;
-        let addresses = names.map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
-        let networks = names.map(|pod| PodNetwork::of(space.cluster, &space.name, pod));
+    fn measure_during(&self, action: impl FnOnce()) -> Result<(TrafficReport, u64)> {
+        let Self {
+            namespace,
+            names,
+            port,
+        } = self;
+        let addresses = names.map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+        let networks = names.map(|pod| PodNetns::attach(namespace.cluster, &namespace.name, pod));
         let [from, to] = networks.map(|network| network.expect("its network"));
-        let watch = ClusterWatch::start(space.cluster, &*NODES)?;
-        watch.protect(addresses);
-        let traffic = Traffic::start(&Plan {
+        let watch = ClusterCapture::start(namespace.cluster, &*NODES)?;
+        watch.add_members(addresses);
+        let traffic = Traffic::start(&TrafficConfig {
             from: (from.name.clone(), addresses[0]),
             to: (to.name.clone(), addresses[1]),
             port: *port,
             rate: 500,
             size: 200,
         })?;
-        meanwhile();
-        Cluster::wait_for("a thousand packets", LIMIT, || {
+        action();
+        Cluster::wait_for("a thousand packets", TIMEOUT, || {
             Ok((traffic.sent() > 1000).then_some(()))
         })?;
         let report = traffic.stop()?;
-        Ok((report, watch.finish()?.clear))
+        Ok((report, watch.finish()?.plaintext))
     }
 }
 
 /// Returns a Deployment with one member pod.
-fn application() -> String {
+fn application_manifest() -> String {
     let pod = member_pod("my-application", "wan", NODES[0], &["sleep", "86400"], "");
     let pod: Value = serde_saphyr::from_str(&pod).expect("a pod");
     let labels = &pod["metadata"]["labels"];
@@ -161,15 +169,15 @@ fn application() -> String {
 }
 
 /// Waits for the application's rollout, and returns the name of its pod.
-fn application_pod(space: &Namespace<'_>) -> String {
+fn application_pod(namespace: &Namespace<'_>) -> String {
     let deployment = "deployment/my-application";
-    space
+    namespace
         .cluster
-        .rolled_out(&space.name, deployment, LIMIT)
+        .wait_for_rollout(&namespace.name, deployment, TIMEOUT)
         .expect("rolled out");
-    let pods = space
+    let pods = namespace
         .cluster
-        .items(&["-n", &space.name, "pods", "-l", "app=my-application"])
+        .items(&["-n", &namespace.name, "pods", "-l", "app=my-application"])
         .expect("pods");
     let pod = pods
         .iter()
@@ -183,7 +191,14 @@ fn application_pod(space: &Namespace<'_>) -> String {
 /// Waits for the operator and the node agents, and returns the tag of their images.
 fn installed_tag(cluster: &Cluster) -> String {
     let mut tags = std::collections::BTreeSet::new();
-    let list = ["get", "-n", SYSTEM, "deployments,daemonsets", "-o", "json"];
+    let list = [
+        "get",
+        "-n",
+        OPERATOR_NAMESPACE,
+        "deployments,daemonsets",
+        "-o",
+        "json",
+    ];
     let list: Value = serde_json::from_str(&cluster.kubectl(&list).expect("a list")).expect("JSON");
     for workload in list["items"].as_array().expect("workloads") {
         let text = |pointer| {
@@ -194,7 +209,7 @@ fn installed_tag(cluster: &Cluster) -> String {
         };
         let name = format!("{}/{}", text("/kind"), text("/metadata/name"));
         cluster
-            .rolled_out(SYSTEM, &name, LIMIT)
+            .wait_for_rollout(OPERATOR_NAMESPACE, &name, TIMEOUT)
             .expect("rolled out");
         let (_, tag) = text("/spec/template/spec/containers/0/image")
             .rsplit_once(':')
@@ -205,7 +220,7 @@ fn installed_tag(cluster: &Cluster) -> String {
     tags.pop_first().expect("a tag")
 }
 
-fn assert_no_loss(step: &str, sent: Result<(Report, u64)>) {
+fn assert_no_loss(step: &str, sent: Result<(TrafficReport, u64)>) {
     let (report, unencrypted) = sent.expect("sent");
     println!("{step}: {report:?}, {unencrypted} unencrypted");
     assert_eq!((report.lost(), unencrypted), (0, 0), "{step}: {report:?}");
@@ -214,45 +229,51 @@ fn assert_no_loss(step: &str, sent: Result<(Report, u64)>) {
 #[test]
 #[ignore = "needs an earlier release on a cluster: `cargo xtask test-upgrade` runs it"]
 fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-upgrade").expect("a namespace");
-    let shell = Shell::new(&space).expect("the files of the new version");
-    let blocks = blocks(PAGE, &space, "sh");
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-upgrade").expect("a namespace");
+    let shell = UpgradeShell::new(&namespace).expect("the files of the new version");
+    let blocks = code_blocks(UPGRADE_GUIDE, &namespace, "sh");
     let [chart, key_servers, sidecars, rollback, _pause] = blocks.as_slice() else {
         panic!("expected five shell blocks in the guide: {blocks:?}");
     };
     let (old, new) = (installed_tag(&cluster), &shell.version);
     assert_ne!(&old, new);
 
-    space.apply(&group("wan", 3)).expect("applied");
-    space.group_ready("wan", LIMIT).expect("served");
+    namespace.apply(&group_manifest("wan", 3)).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("served");
     let has_agents = !cluster
-        .items(&["-n", SYSTEM, "daemonsets"])
+        .items(&["-n", OPERATOR_NAMESPACE, "daemonsets"])
         .expect("a list")
         .is_empty();
     if has_agents {
-        add_on_nodes(&space, "");
+        add_node_group_member(&namespace, "");
     }
     for (pod, node) in ["left", "right"].into_iter().zip(*NODES) {
-        let group = if has_agents { placed(node) } else { "wan" };
-        space
+        let group = if has_agents {
+            group_label_for_node(node)
+        } else {
+            "wan"
+        };
+        namespace
             .apply(&member_pod(pod, group, node, &["sleep", "86400"], ""))
             .expect("applied");
     }
-    space.apply(&application()).expect("applied");
-    application_pod(&space);
-    let pair = Pair {
-        space: &space,
+    namespace.apply(&application_manifest()).expect("applied");
+    application_pod(&namespace);
+    let pair = MemberPair {
+        namespace: &namespace,
         names: ["left", "right"],
         port: 7000,
     };
 
-    let upgraded = pair.send(|| {
+    let upgraded = pair.measure_during(|| {
         shell.import_images();
-        shell.follow(chart);
+        shell.run_guide_block(chart);
         assert_eq!(&installed_tag(&cluster), new);
-        served_by(&space, &format!("keyserver:{new}"));
-        shell.follow(key_servers);
+        wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
+        shell.run_guide_block(key_servers);
         let listed = shell
             .run("kubectl getvpn keyservers -o json")
             .expect("key servers");
@@ -261,47 +282,50 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
             3
         );
 
-        Cluster::wait_for("sidecars to be counted as outdated", LIMIT, || {
-            let pods = &space.json(&["groupmember", "wan"])?["status"]["pods"];
+        Cluster::wait_for("sidecars to be counted as outdated", TIMEOUT, || {
+            let pods = &namespace.json(&["groupmember", "wan"])?["status"]["pods"];
             ensure!(pods["outdated"] == if has_agents { 2 } else { 3 }, "{pods}");
             Ok(Some(()))
         })
         .expect("outdated");
-        shell.follow(sidecars);
-        let restarted = application_pod(&space);
+        shell.run_guide_block(sidecars);
+        let restarted = application_pod(&namespace);
         assert_eq!(
-            &space.member_state(&restarted).expect("a status")["version"],
+            &namespace.member_state(&restarted).expect("a status")["version"],
             new
         );
-        let mixed = Pair {
-            space: &space,
+        let mixed = MemberPair {
+            namespace: &namespace,
             names: [&restarted, "right"],
             port: 7001,
         };
         let rekey = || drop(shell.run("kubectl getvpn rekey wan").expect("a rekey"));
-        assert_no_loss("from a restarted pod, with a rekey", mixed.send(rekey));
+        assert_no_loss(
+            "from a restarted pod, with a rekey",
+            mixed.measure_during(rekey),
+        );
     });
     assert_no_loss(&format!("from {old} to {new}"), upgraded);
 
-    let back = pair.send(|| {
-        shell.follow(rollback);
+    let rolled_back = pair.measure_during(|| {
+        shell.run_guide_block(rollback);
         assert_eq!(installed_tag(&cluster), old);
-        served_by(&space, &format!("keyserver:{old}"));
+        wait_for_key_server_image(&namespace, &format!("keyserver:{old}"));
     });
-    assert_no_loss("rollback", back);
+    assert_no_loss("rollback", rolled_back);
 
-    shell.follow(chart);
+    shell.run_guide_block(chart);
     assert_eq!(&installed_tag(&cluster), new);
-    rule_between_members_waits_for_old_sidecars(&space);
+    rule_between_members_waits_for_old_sidecars(&namespace);
 }
 
-fn rule_between_members_waits_for_old_sidecars(space: &Namespace<'_>) {
+fn rule_between_members_waits_for_old_sidecars(namespace: &Namespace<'_>) {
     let rule = json!({ "name": "members", "action": "Permit", "between": "Members" });
     let association = json!({
         "apiVersion": "getvpn.dev/v1alpha1", "kind": "SecurityAssociation", "metadata": { "name": "members" },
         "spec": { "groupRef": { "name": "wan" }, "order": 50, "rules": [rule] },
     });
-    space.apply(&association.to_string()).expect("applied");
+    namespace.apply(&association.to_string()).expect("applied");
     let wait = |condition: &str| {
         let wait = [
             "wait",
@@ -309,7 +333,7 @@ fn rule_between_members_waits_for_old_sidecars(space: &Namespace<'_>) {
             condition,
             "--timeout=400s",
         ];
-        space
+        namespace
             .kubectl(&[&wait[..], &["-o", "jsonpath={.status.conditions}"]].concat())
             .expect(condition)
     };
@@ -317,9 +341,9 @@ fn rule_between_members_waits_for_old_sidecars(space: &Namespace<'_>) {
     println!("{conditions}");
     assert!(conditions.contains("SidecarTooOld"));
     for (pod, node) in ["left", "right"].into_iter().zip(*NODES) {
-        if conditions.contains(&format!("{}/{pod}", space.name)) {
-            space.kubectl(&["delete", "pod", pod]).expect("deleted");
-            space
+        if conditions.contains(&format!("{}/{pod}", namespace.name)) {
+            namespace.kubectl(&["delete", "pod", pod]).expect("deleted");
+            namespace
                 .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
                 .expect("applied");
         }

@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use e2e::cluster::{Cluster, Namespace, SYSTEM, group};
+use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest};
 use k8s_openapi::ByteString;
 use operator_core::rbac::{RULES, Rule, Scope};
 use rcgen::{CertificateParams, KeyPair};
@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 /// Resources whose permissions the API server checks during admission of other requests, so they
 /// never appear in the audit log. Separate tests in this module show that they are needed.
-const LOOKED_UP: [&str; 2] = ["signers", "getvpngroups/finalizers"];
+const CHECKED_DURING_ADMISSION: [&str; 2] = ["signers", "getvpngroups/finalizers"];
 
 /// An API request by the operator, as recorded in the audit log.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Request {
+struct AuditedRequest {
     verb: String,
     group: String,
     resource: String,
@@ -27,10 +27,10 @@ struct Request {
     name: String,
 }
 
-impl Request {
+impl AuditedRequest {
     /// Converts an audit event to the one or two requests that had to be authorized. Returns `None`
     /// if authorization was denied or the event concerns no resource.
-    fn of(event: &Value) -> Option<[Option<Self>; 2]> {
+    fn from_audit_event(event: &Value) -> Option<[Option<Self>; 2]> {
         let object = event.get("objectRef")?;
         // Only the authorization decision counts. A request that admission rejected still used the
         // permission.
@@ -39,10 +39,10 @@ impl Request {
         }
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut resource = text(&object["resource"]);
-        if let Some(below) = object["subresource"].as_str() {
-            resource = format!("{resource}/{below}");
+        if let Some(subresource) = object["subresource"].as_str() {
+            resource = format!("{resource}/{subresource}");
         }
-        let with = |verb: &str| Self {
+        let with_verb = |verb: &str| Self {
             verb: verb.to_owned(),
             group: text(&object["apiGroup"]),
             resource: resource.clone(),
@@ -52,24 +52,24 @@ impl Request {
         let verb = text(&event["verb"]);
         // A server-side apply that creates the object also needs the `create` permission.
         let created = verb == "patch" && event["responseStatus"]["code"] == 201;
-        Some([Some(with(&verb)), created.then(|| with("create"))])
+        Some([Some(with_verb(&verb)), created.then(|| with_verb("create"))])
     }
 
     /// Returns whether this request used the permission that `rule` grants for `verb` on
     /// `resource`.
-    fn took(&self, rule: &Rule, resource: &str, verb: &str) -> bool {
+    fn uses_permission(&self, rule: &Rule, resource: &str, verb: &str) -> bool {
         self.verb == verb
             && self.group == rule.group
             && self.resource == resource
-            && (self.namespace == SYSTEM) == (rule.scope == Scope::Own)
+            && (self.namespace == OPERATOR_NAMESPACE) == (rule.scope == Scope::Own)
             && (rule.names.is_empty() || rule.names.contains(&self.name.as_str()))
     }
 }
 
 /// Reads all requests that the operator has made since the cluster started from the audit log.
-fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
-    let operator = format!("\"system:serviceaccount:{SYSTEM}:getvpn-operator\"");
-    let logs = cluster.place.machine("control").join("log");
+fn read_operator_requests(cluster: &Cluster) -> Result<BTreeSet<AuditedRequest>> {
+    let operator = format!("\"system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator\"");
+    let logs = cluster.paths.machine_dir("control").join("log");
     let mut found = BTreeSet::new();
     for file in std::fs::read_dir(&logs).with_context(|| logs.display().to_string())? {
         let file = file?;
@@ -82,7 +82,12 @@ fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
             if line.contains(&operator)
                 && let Ok(event) = serde_json::from_str(&line)
             {
-                found.extend(Request::of(&event).into_iter().flatten().flatten());
+                found.extend(
+                    AuditedRequest::from_audit_event(&event)
+                        .into_iter()
+                        .flatten()
+                        .flatten(),
+                );
             }
         }
     }
@@ -92,16 +97,16 @@ fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
 #[test]
 #[ignore = "needs a cluster"]
 fn the_operator_used_every_right_that_it_has() {
-    let cluster = Cluster::running().expect("a cluster");
-    let requests = requests(&cluster).expect("the API server's audit log");
+    let cluster = Cluster::connect().expect("a cluster");
+    let requests = read_operator_requests(&cluster).expect("the API server's audit log");
     let mut unused = Vec::new();
     for rule in RULES {
         for resource in rule.resources {
             for verb in rule.verbs {
-                let used = LOOKED_UP.contains(resource)
+                let used = CHECKED_DURING_ADMISSION.contains(resource)
                     || requests
                         .iter()
-                        .any(|request| request.took(rule, resource, verb));
+                        .any(|request| request.uses_permission(rule, resource, verb));
                 if !used {
                     unused.push(format!(
                         "{verb} {resource} ({:?}): {}",
@@ -119,7 +124,7 @@ fn the_operator_used_every_right_that_it_has() {
 }
 
 /// Grants `rules` to `user` in all namespaces.
-fn bind(cluster: &Cluster, user: &str, rules: &Value) {
+fn grant_cluster_role(cluster: &Cluster, user: &str, rules: &Value) {
     let role = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRole",
@@ -135,12 +140,12 @@ fn bind(cluster: &Cluster, user: &str, rules: &Value) {
     });
     for object in [role, binding] {
         cluster
-            .kubectl_with(&["apply", "-f", "-"], &object.to_string())
+            .kubectl_with_input(&["apply", "-f", "-"], &object.to_string())
             .expect("applied");
     }
 }
 
-fn unbind(cluster: &Cluster, user: &str) {
+fn revoke_cluster_role(cluster: &Cluster, user: &str) {
     cluster
         .kubectl(&["delete", "clusterrole,clusterrolebinding", user])
         .expect("deleted");
@@ -150,13 +155,19 @@ fn unbind(cluster: &Cluster, user: &str) {
 /// `expected`.
 ///
 /// Retries on other errors, because newly granted permissions take a moment to apply.
-fn is_refused(cluster: &Cluster, user: &str, arguments: &[&str], input: &Value, words: &str) {
+fn assert_rejected(
+    cluster: &Cluster,
+    user: &str,
+    arguments: &[&str],
+    input: &Value,
+    expected: &str,
+) {
     let mut all = vec!["--as", user];
     all.extend(arguments);
-    Cluster::wait_for(words, Duration::from_secs(60), || {
-        match cluster.kubectl_with(&all, &input.to_string()) {
-            Ok(said) => panic!("the request of {user} was unexpectedly allowed: {said}"),
-            Err(error) if format!("{error:#}").contains(words) => Ok(Some(())),
+    Cluster::wait_for(expected, Duration::from_secs(60), || {
+        match cluster.kubectl_with_input(&all, &input.to_string()) {
+            Ok(output) => panic!("the request of {user} was unexpectedly allowed: {output}"),
+            Err(error) if format!("{error:#}").contains(expected) => Ok(Some(())),
             Err(error) => Err(error),
         }
     })
@@ -165,13 +176,14 @@ fn is_refused(cluster: &Cluster, user: &str, arguments: &[&str], input: &Value, 
 
 #[test]
 #[ignore = "needs a cluster"]
-fn an_object_cannot_hold_up_the_deletion_of_a_group_without_the_right_to_its_finalizers() {
+fn block_owner_deletion_requires_finalizers_permission() {
     const USER: &str = "e2e-no-finalizers";
-    let cluster = Cluster::running().expect("a cluster");
-    let space = Namespace::new(&cluster, "e2e-rights").expect("a namespace");
-    space.apply(&group("wan", 1)).expect("applied");
-    let uid = space.json(&["getvpngroup", "wan"]).expect("the group")["metadata"]["uid"].clone();
-    bind(
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-rights").expect("a namespace");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    let uid =
+        namespace.json(&["getvpngroup", "wan"]).expect("the group")["metadata"]["uid"].clone();
+    grant_cluster_role(
         &cluster,
         USER,
         &json!([{ "apiGroups": [""], "resources": ["configmaps"], "verbs": ["create", "get", "patch"] }]),
@@ -179,29 +191,29 @@ fn an_object_cannot_hold_up_the_deletion_of_a_group_without_the_right_to_its_fin
     let owned = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": { "name": "owned", "namespace": space.name, "ownerReferences": [{
+        "metadata": { "name": "owned", "namespace": namespace.name, "ownerReferences": [{
             "apiVersion": "getvpn.dev/v1alpha1", "kind": "GetVpnGroup", "name": "wan", "uid": uid,
             "controller": true, "blockOwnerDeletion": true,
         }] },
     });
     let create = ["create", "-f", "-"];
-    is_refused(
+    assert_rejected(
         &cluster,
         USER,
         &create,
         &owned,
         "cannot set blockOwnerDeletion",
     );
-    unbind(&cluster, USER);
+    revoke_cluster_role(&cluster, USER);
 }
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signer() {
+fn approving_and_signing_csr_requires_signer_permission() {
     const USER: &str = "e2e-no-signer";
-    const REQUEST: &str = "e2e-rights";
-    let cluster = Cluster::running().expect("a cluster");
-    bind(
+    const CSR_NAME: &str = "e2e-rights";
+    let cluster = Cluster::connect().expect("a cluster");
+    grant_cluster_role(
         &cluster,
         USER,
         &json!([{
@@ -219,7 +231,7 @@ fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signe
     let mut object = json!({
         "apiVersion": "certificates.k8s.io/v1",
         "kind": "CertificateSigningRequest",
-        "metadata": { "name": REQUEST },
+        "metadata": { "name": CSR_NAME },
         "spec": {
             // No controller handles requests for this signer.
             "signerName": "example.com/e2e",
@@ -227,14 +239,14 @@ fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signe
             "usages": ["digital signature"],
         },
     });
-    let delete = ["delete", "csr", REQUEST, "--ignore-not-found"];
+    let delete = ["delete", "csr", CSR_NAME, "--ignore-not-found"];
     cluster.kubectl(&delete).expect("deleted");
     cluster
-        .kubectl_with(&["create", "-f", "-"], &object.to_string())
+        .kubectl_with_input(&["create", "-f", "-"], &object.to_string())
         .expect("created");
 
-    let approve = ["certificate", "approve", REQUEST];
-    is_refused(
+    let approve = ["certificate", "approve", CSR_NAME];
+    assert_rejected(
         &cluster,
         USER,
         &approve,
@@ -244,14 +256,14 @@ fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signe
 
     cluster.kubectl(&approve).expect("approved");
     object = cluster
-        .json(&["certificatesigningrequest", REQUEST])
+        .json(&["certificatesigningrequest", CSR_NAME])
         .expect("the request");
     object["status"]["certificate"] = json!(ByteString(certificate.into_bytes()));
     let status =
-        format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{REQUEST}/status");
+        format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{CSR_NAME}/status");
     let sign = ["replace", "--raw", &status, "-f", "-"];
-    is_refused(&cluster, USER, &sign, &object, "not permitted to sign");
+    assert_rejected(&cluster, USER, &sign, &object, "not permitted to sign");
 
     cluster.kubectl(&delete).expect("deleted");
-    unbind(&cluster, USER);
+    revoke_cluster_role(&cluster, USER);
 }

@@ -8,13 +8,13 @@ use e2e::compatibility::Interface;
 use e2e::rig::Rig;
 use testbed::down::down;
 
-use crate::support::binaries::program;
+use crate::support::binaries::binary_path;
 
-const LAB: &str = "compatibility";
+const LAB_NAME: &str = "compatibility";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Commands that need no lab.
-const ALONE: &[&str] = &[
+const STANDALONE_COMMANDS: &[&str] = &[
     "kubectl-getvpn --help",
     "kubectl-getvpn --no-such-option",
     "kubectl-getvpn completion bash",
@@ -38,7 +38,7 @@ const ALONE: &[&str] = &[
 ];
 
 /// Commands that run against a lab, in this order. `API` stands for a request to the admin API.
-const IN_LAB: &[&str] = &[
+const LAB_COMMANDS: &[&str] = &[
     "lab up -f examples/quickstart.yaml",
     "lab up -f examples/quickstart.yaml --members 2",
     "lab ping --all",
@@ -76,7 +76,7 @@ struct Cleanup;
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        let _ = down(&LAB.parse().expect("a name"));
+        let _ = down(&LAB_NAME.parse().expect("a name"));
     }
 }
 
@@ -90,18 +90,18 @@ fn run(line: &str, server: u8) -> (i32, String) {
             "API ",
             &format!("{curl} https://172.20.{server}.2:9444/v1/"),
         )
-        .replace("LAB/", &format!("/run/getvpn-lab/{LAB}/"));
-    let mut words: Vec<&str> = line.split(' ').collect();
-    if words[0] == "lab" {
-        words.splice(2..2, ["--name", LAB]);
-        words.insert(0, "kubectl-getvpn");
+        .replace("LAB/", &format!("/run/getvpn-lab/{LAB_NAME}/"));
+    let mut args: Vec<&str> = line.split(' ').collect();
+    if args[0] == "lab" {
+        args.splice(2..2, ["--name", LAB_NAME]);
+        args.insert(0, "kubectl-getvpn");
     }
-    let programs = program("").display().to_string();
-    let output = Command::new(program(words[0]))
-        .args(&words[1..])
+    let bin_dir = binary_path("").display().to_string();
+    let output = Command::new(binary_path(args[0]))
+        .args(&args[1..])
         .env(
             "PATH",
-            format!("{programs}:{}", std::env::var("PATH").expect("PATH")),
+            format!("{bin_dir}:{}", std::env::var("PATH").expect("PATH")),
         )
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output()
@@ -121,7 +121,7 @@ fn exit_codes_and_json_paths_of_every_release_are_kept() {
     drop(Cleanup);
     let _cleanup = Cleanup;
     let mut interface = Interface::default();
-    for line in ALONE.iter().chain(IN_LAB) {
+    for line in STANDALONE_COMMANDS.iter().chain(LAB_COMMANDS) {
         let (code, output) = if line.starts_with("API") || *line == "lab status -o json" {
             run_with_primary(line)
         } else {

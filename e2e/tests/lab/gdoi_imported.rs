@@ -6,40 +6,42 @@ use std::path::Path;
 use std::process::Command;
 
 use crds::admin::request::RekeyRequest;
-use e2e::gdoi_peer::Peer;
+use e2e::gdoi_peer::GdoiPeer;
 use e2e::rig::Rig;
 use testbed::address::NodeAddresses;
 
-const SAMPLE: &str = "../kubectl-getvpn/tests/cisco_ios/configurations/01-key-server-unicast.cfg";
+const SAMPLE_CONFIG: &str =
+    "../kubectl-getvpn/tests/cisco_ios/configurations/01-key-server-unicast.cfg";
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn a_router_joins_an_imported_group_with_what_its_commands_say() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let home = folder.path();
+fn router_joins_imported_group_with_generated_commands() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let work_dir = directory.path();
 
     // The router runs in the lab's core network namespace.
     let link = NodeAddresses::key_server(0);
-    let (server, own) = (link.ipv4.to_string(), link.gateway_ipv4.to_string());
-    let programs = testbed::preflight::check().expect("programs");
-    let import = Command::new(programs.plugin)
+    let (server, router_address) = (link.ipv4.to_string(), link.gateway_ipv4.to_string());
+    let binaries = testbed::preflight::check().expect("programs");
+    let import = Command::new(binaries.plugin)
         .args(["import", "cisco-ios"])
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(SAMPLE))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(SAMPLE_CONFIG))
         .args(["--keep-routers", "routers"])
-        .args(["--key-server", &server, "--router", &own])
-        .current_dir(home)
+        .args(["--key-server", &server, "--router", &router_address])
+        .current_dir(work_dir)
         .output()
         .expect("the plugin");
     assert!(import.status.success(), "{import:?}");
     let resources = String::from_utf8(import.stdout).expect("text");
-    let read = |name: &str| fs::read_to_string(home.join("routers").join(name)).expect("written");
-    let commands = read(&format!("router-{}.cfg", own.replace('.', "-")));
-    let after = |words: &str| {
-        let (_, rest) = commands.split_once(words).expect("a command");
+    let read =
+        |name: &str| fs::read_to_string(work_dir.join("routers").join(name)).expect("written");
+    let commands = read(&format!("router-{}.cfg", router_address.replace('.', "-")));
+    let word_after = |prefix: &str| {
+        let (_, rest) = commands.split_once(prefix).expect("a command");
         rest.split_whitespace().next().expect("a word")
     };
 
-    let rig = Rig::up_text(&resources, "imported", Some(2)).expect("lab");
+    let rig = Rig::up_from_yaml(&resources, "imported", Some(2)).expect("lab");
     let policy = serde_json::from_str(&read("getvpn-group.policy.json"));
     assert_eq!(rig.lab.groups[0].policy, policy.expect("a policy"));
     for node in rig.lab.key_servers() {
@@ -47,15 +49,15 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         let keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
         fs::write(&path, format!("{}\n{}", keys.trim_end(), read("psk.yaml"))).expect("written");
     }
-    let router = Peer::member(
+    let router = GdoiPeer::start_member(
         &rig.lab.lab_name().core_namespace(),
         link.gateway_ipv4,
-        after("\n server address ipv4 "),
+        word_after("\n server address ipv4 "),
         1234,
-        after("\ncrypto isakmp key "),
+        word_after("\ncrypto isakmp key "),
     );
     let router = router.expect("the GDOI peer starts");
-    let has_key_of_others = || {
+    let wait_for_group_key = || {
         let spi = rig
             .active_spi("m-1")
             .expect("the member status")
@@ -63,11 +65,11 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         let spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16).expect("an SPI");
         router.wait_for_key(spi).expect("the key");
     };
-    has_key_of_others();
-    let watch = rig.watch().expect("a capture");
+    wait_for_group_key();
+    let watch = rig.start_audit().expect("a capture");
     rig.rekey_and_wait(&RekeyRequest::default())
         .expect("a rekey");
-    has_key_of_others();
+    wait_for_group_key();
     assert_eq!(rig.ping_all().expect("pings"), (2, 2));
     // The imported ACL exempts SSH from encryption. A refused connection shows that both the SYN
     // and the RST got through.
@@ -75,8 +77,8 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         "LC_ALL=C timeout 20 bash -c ': </dev/tcp/{}/22' 2>&1; true",
         NodeAddresses::member(2).ipv4
     );
-    let answer = rig.run("m-1", &["sh", "-c", &ssh]).expect("a shell");
-    assert!(answer.contains("refused"), "{answer}");
+    let output = rig.run("m-1", &["sh", "-c", &ssh]).expect("a shell");
+    assert!(output.contains("refused"), "{output}");
     let report = watch.finish().expect("a report");
     assert!(report.is_clean() && report.raw_esp > 0, "{report:?}");
     assert_eq!(rig.member_rows().expect("rows").len(), 3);

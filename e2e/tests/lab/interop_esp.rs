@@ -15,17 +15,20 @@ use gm_core::esp::Encapsulation;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::virtio;
-use gm_core::sad::{Carrier, Inbound, Installed, Outbound, Outcome, Outer, Registry, Route, Sent};
+use gm_core::sad::{
+    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Route,
+    SendOutcome,
+};
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
-use gm_sidecar::datapath::Provider;
+use gm_sidecar::datapath::CipherProvider;
 
 const PYTHON: &str = "/usr/bin/python3";
 const SPI: Spi = Spi(0xc0ff_ee01);
 /// The 12-bit Sender-ID of the getvpn member.
-const OURS: SenderId = SenderId(5);
-const THEIRS: u64 = 6;
+const LOCAL_SENDER_ID: SenderId = SenderId(5);
+const SCAPY_SENDER_ID: u64 = 6;
 
-const FORMS: [(Algorithm, Family, Encapsulation); 12] = {
+const ESP_VARIANTS: [(Algorithm, Family, Encapsulation); 12] = {
     use Algorithm::{Aes128Gcm, Aes256Gcm, ChaCha20Poly1305};
     use Encapsulation::{Raw, Udp};
     use Family::{V4, V6};
@@ -62,13 +65,17 @@ fn addresses(family: Family) -> (IpAddr, IpAddr) {
     }
 }
 
-fn inner(family: Family, text: &[u8]) -> Vec<u8> {
+fn inner_packet(family: Family, payload: &[u8]) -> Vec<u8> {
     let (source, destination) = addresses(family);
-    ip::datagram((source, 5000), (destination, 5001), text)
+    ip::datagram((source, 5000), (destination, 5001), payload)
 }
 
 /// Builds a data plane with one SA that protects all traffic in both directions.
-fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) -> Installed {
+fn install_data_plane(
+    algorithm: Algorithm,
+    family: Family,
+    encapsulation: Encapsulation,
+) -> InstalledPlane {
     let now = Instant::now();
     let any = match family {
         Family::V4 => AddressRange::V4(Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST),
@@ -84,7 +91,7 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
     let group = Group {
         group_id: 1234,
         direction: Direction::Both,
-        other_list: None,
+        transition_rules: None,
         rules: vec![Rule {
             selector,
             action: Action::Protect { association: 0 },
@@ -98,8 +105,8 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
         family,
         key: KeyMaterial::new(algorithm, &keying_material(algorithm)).expect("the right length"),
         sender_id_bits: 12,
-        sender_ids: vec![OURS],
-        volume: None,
+        sender_ids: vec![LOCAL_SENDER_ID],
+        byte_limit: None,
         activate_at: now,
         stop_sending_at: now + Duration::from_secs(3600),
         delete_at: now + Duration::from_secs(3600),
@@ -111,23 +118,23 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
         groups: vec![group],
         associations: vec![Arc::new(association)],
     };
-    Installed::new(
+    InstalledPlane::new(
         &plane,
         1,
         1500,
-        &mut Registry::default(),
-        &Provider::choose(),
+        &mut CounterRegistry::default(),
+        &CipherProvider::select_fastest(),
     )
     .expect("a valid data plane")
 }
 
 /// A `Carrier` that records outbound ESP as complete IP packets.
 #[derive(Default)]
-struct Wire(Vec<Vec<u8>>);
+struct PacketRecorder(Vec<Vec<u8>>);
 
-impl Carrier for Wire {
-    fn send(&mut self, route: &Route, train: &[u8], segment: usize) -> Sent {
-        for esp in train.chunks(segment) {
+impl PacketSink for PacketRecorder {
+    fn send(&mut self, route: &Route, gso_batch: &[u8], segment: usize) -> SendOutcome {
+        for esp in gso_batch.chunks(segment) {
             self.0.push(match route.encapsulation {
                 Encapsulation::Raw => ip::packet(route.source, route.destination, ip::ESP, esp),
                 Encapsulation::Udp => {
@@ -135,7 +142,7 @@ impl Carrier for Wire {
                 }
             });
         }
-        Sent::Yes
+        SendOutcome::Sent
     }
 
     fn reply(&mut self, packet: &[u8]) {
@@ -144,12 +151,12 @@ impl Carrier for Wire {
 }
 
 /// Encrypts the `inner` packets, and returns the IP packets that a member would send.
-fn sealed(installed: &Installed, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_packets(installed: &InstalledPlane, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let now = Instant::now();
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
-    let mut wire = Wire::default();
+    let mut wire = PacketRecorder::default();
     for packet in inner {
-        let mut read = vec![0; virtio::LENGTH];
+        let mut read = vec![0; virtio::HEADER_LEN];
         read.extend_from_slice(packet);
         assert_eq!(
             outbound.handle(installed, now, &mut read, &mut wire),
@@ -162,12 +169,12 @@ fn sealed(installed: &Installed, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
 
 /// Runs a scapy job with `e2e/interop/esp.py`, and returns the hex-decoded `output_field` of its
 /// result.
-fn scapy(job: &serde_json::Value, answer: &str) -> Vec<u8> {
+fn run_scapy(job: &serde_json::Value, output_field: &str) -> Vec<u8> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/esp.py");
     let output = pipe::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
     let output: serde_json::Value =
         serde_json::from_slice(&output).expect("the script prints JSON");
-    hex::decode(output[answer].as_str().expect("hex")).expect("hex")
+    hex::decode(output[output_field].as_str().expect("hex")).expect("hex")
 }
 
 fn scapy_name(algorithm: Algorithm) -> &'static str {
@@ -179,17 +186,17 @@ fn scapy_name(algorithm: Algorithm) -> &'static str {
 
 #[test]
 #[ignore = "needs python3-scapy"]
-fn scapy_opens_what_our_packet_path_seals() {
-    for form @ (algorithm, family, encapsulation) in FORMS {
-        let packet = inner(family, b"sealed by getvpn");
-        let wire = sealed(
-            &member(algorithm, family, encapsulation),
+fn scapy_decrypts_our_esp() {
+    for variant @ (algorithm, family, encapsulation) in ESP_VARIANTS {
+        let packet = inner_packet(family, b"sealed by getvpn");
+        let wire = seal_packets(
+            &install_data_plane(algorithm, family, encapsulation),
             std::slice::from_ref(&packet),
         );
         let [outer] = wire.as_slice() else {
             panic!("one packet")
         };
-        let opened = scapy(
+        let opened = run_scapy(
             &serde_json::json!({
                 "do": "open",
                 "spi": format!("{:08x}", SPI.0),
@@ -199,23 +206,23 @@ fn scapy_opens_what_our_packet_path_seals() {
             }),
             "inner",
         );
-        assert_eq!(hex::encode(opened), hex::encode(&packet), "{form:?}");
+        assert_eq!(hex::encode(opened), hex::encode(&packet), "{variant:?}");
     }
 }
 
 #[test]
 #[ignore = "needs python3-scapy"]
-fn our_packet_path_opens_what_scapy_seals_once_and_only_unchanged() {
-    for form @ (algorithm, family, encapsulation) in FORMS {
-        let packet = inner(family, b"sealed by scapy");
-        let outer_packet = scapy(
+fn decrypts_scapy_esp_and_rejects_forgery_and_replay() {
+    for variant @ (algorithm, family, encapsulation) in ESP_VARIANTS {
+        let packet = inner_packet(family, b"sealed by scapy");
+        let outer_packet = run_scapy(
             &serde_json::json!({
                 "do": "seal",
                 "spi": format!("{:08x}", SPI.0),
                 "key": hex::encode(keying_material(algorithm)),
                 "algorithm": scapy_name(algorithm),
                 "sequence": 7,
-                "iv": format!("{:016x}", THEIRS << 52 | 7),
+                "iv": format!("{:016x}", SCAPY_SENDER_ID << 52 | 7),
                 "inner": hex::encode(&packet),
                 "udp": encapsulation == Encapsulation::Udp,
             }),
@@ -230,54 +237,54 @@ fn our_packet_path_opens_what_scapy_seals_once_and_only_unchanged() {
         };
         let esp = &outer_packet[header..];
         let (source, destination) = addresses(family);
-        let outer = Outer {
+        let outer = OuterHeader {
             source,
             destination,
             traffic_class: 0,
             encapsulation,
         };
 
-        let installed = member(algorithm, family, encapsulation);
+        let installed = install_data_plane(algorithm, family, encapsulation);
         let mut inbound = Inbound::new(16);
         let now = Instant::now();
-        let mut open = |octets: &[u8]| {
-            let mut octets = octets.to_vec();
+        let mut open = |bytes: &[u8]| {
+            let mut bytes = bytes.to_vec();
             inbound
-                .handle(&installed, now, &outer, &mut octets)
-                .map(|range| octets[range].to_vec())
+                .handle(&installed, now, &outer, &mut bytes)
+                .map(|range| bytes[range].to_vec())
         };
         let mut forged = esp.to_vec();
         *forged.last_mut().expect("an ICV") ^= 1;
         assert_eq!(
             open(&forged).expect_err("forged").reason,
             DropReason::AuthenticationFailed,
-            "{form:?}"
+            "{variant:?}"
         );
         assert_eq!(
             open(esp).map(hex::encode),
             Ok(hex::encode(&packet)),
-            "{form:?}"
+            "{variant:?}"
         );
         assert_eq!(
             open(esp).expect_err("repeated").reason,
             DropReason::Replayed,
-            "{form:?}"
+            "{variant:?}"
         );
     }
 }
 
 #[test]
 #[ignore = "needs tshark"]
-fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
-    for form @ (algorithm, family, encapsulation) in FORMS {
+fn tshark_verifies_icv_and_decrypts_inner_packet() {
+    for variant @ (algorithm, family, encapsulation) in ESP_VARIANTS {
         // tshark 4.0 has no ChaCha20-Poly1305 for ESP.
         if algorithm == Algorithm::ChaCha20Poly1305 {
             continue;
         }
-        let text = b"read by tshark";
-        let mut wire = sealed(
-            &member(algorithm, family, encapsulation),
-            &[inner(family, text)],
+        let payload = b"read by tshark";
+        let mut wire = seal_packets(
+            &install_data_plane(algorithm, family, encapsulation),
+            &[inner_packet(family, payload)],
         );
         // Add a copy with a corrupted ICV to show that tshark really verifies it.
         let mut forged = wire[0].clone();
@@ -292,7 +299,7 @@ fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
             SPI,
             hex::encode(keying_material(algorithm)),
         );
-        let seen = tshark::dissect(
+        let rows = tshark::dissect(
             &wire,
             &[("esp_sa", association)],
             &[
@@ -311,8 +318,8 @@ fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
                 "data.data",
             ],
         );
-        let [good, bad] = seen.as_slice() else {
-            panic!("two packets: {seen:?}")
+        let [good, bad] = rows.as_slice() else {
+            panic!("two packets: {rows:?}")
         };
         let port = match encapsulation {
             Encapsulation::Raw => "5001",
@@ -325,14 +332,14 @@ fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
             "1",
             "0",
             port,
-            &hex::encode(text),
+            &hex::encode(payload),
         ]
         .map(str::to_owned);
-        assert_eq!(good.as_slice(), expected, "{form:?}");
+        assert_eq!(good.as_slice(), expected, "{variant:?}");
         assert_eq!(
             (bad[3].as_str(), bad[4].as_str()),
             ("0", "1"),
-            "{form:?}: {bad:?}"
+            "{variant:?}: {bad:?}"
         );
     }
 }

@@ -9,14 +9,14 @@ use crate::support::{group, ip, tshark};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use crate::support::ike::one_key;
+use crate::support::ike::single_pre_shared_key;
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::signature::Ed25519KeyPair;
 use gikev2::crypto::signature::{PrivateKey, Signer};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
-use gikev2::initiator::{self, DissectorKeys, Initiator, Purpose, RegistrationParameters};
+use gikev2::initiator::{self, DissectorKeys, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{self, Grant, GrantKeys, RekeyKey, RekeyKeyGrant, Responder};
 use gikev2::wire::{
     AddressRange, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType, Identification,
@@ -25,9 +25,9 @@ use gikev2::wire::{
 use gikev2::{Secret, Transmit};
 use runtime::entropy;
 
-const MEMBER: &str = "m-1.member.getvpn";
-const SERVER: &str = "ks-0.keyserver.getvpn";
-const KEY: &[u8] = b"correct horse battery staple 0001";
+const MEMBER_FQDN: &str = "m-1.member.getvpn";
+const SERVER_FQDN: &str = "ks-0.keyserver.getvpn";
+const PRE_SHARED_KEY: &[u8] = b"correct horse battery staple 0001";
 const MEMBER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 2);
 
@@ -55,7 +55,7 @@ fn grant(signer: &dyn Signer) -> Grant {
     };
     Grant {
         gsa: GroupSecurityAssociation {
-            policies: vec![SaPolicy::Rekey(rekey), group::data_policy(group::OLD)],
+            policies: vec![SaPolicy::Rekey(rekey), group::data_policy(group::OLD_SPI)],
             group_wide: Some(GroupWidePolicy {
                 sender_id_bits: Some(24),
                 ..GroupWidePolicy::default()
@@ -66,7 +66,7 @@ fn grant(signer: &dyn Signer) -> Grant {
                 spi: group::REKEY_SPI,
                 key: RekeyKey::Plain(Secret::new(group::rekey_material())),
             }),
-            data: vec![(group::OLD, Secret::new(group::data_material()))],
+            data: vec![(group::OLD_SPI, Secret::new(group::data_material()))],
             auth_key: Some(signer.public_key_spki().to_vec()),
             sender_ids: vec![5],
             ..GrantKeys::default()
@@ -76,7 +76,7 @@ fn grant(signer: &dyn Signer) -> Grant {
 }
 
 /// The packets and IKE SA keys of a complete registration.
-struct Dialogue {
+struct RegistrationTranscript {
     keys: DissectorKeys,
     packets: Vec<Vec<u8>>,
 }
@@ -85,36 +85,36 @@ fn register(
     key_exchange: KeyExchangeChoice,
     fragment_size: usize,
     signer: &dyn Signer,
-) -> Dialogue {
+) -> RegistrationTranscript {
     let now = Instant::now();
     let mut config = initiator::Config::new(
-        Identification::fqdn(MEMBER),
-        Credentials::PreSharedKey(Secret::from_slice(KEY)),
-        vec![IdentityPattern::new(IdType::FQDN, SERVER)],
-        Purpose::Registration(RegistrationParameters {
+        Identification::fqdn(MEMBER_FQDN),
+        Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
+        vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
+        IkeSaPurpose::Registration(RegistrationParameters {
             group: Identification::group(1234),
             capabilities: Vec::new(),
             sender_ids: Some(1),
-            acknowledges: true,
+            supports_rekey_acks: true,
             used_traffic_keys: Vec::new(),
         }),
     );
-    config.proposals = vec![IkeProposal::with(key_exchange)];
+    config.proposals = vec![IkeProposal::from_key_exchange(key_exchange)];
     config.fragment_size = fragment_size;
     let [local, remote] =
         [MEMBER_ADDRESS, SERVER_ADDRESS].map(|address| SocketAddr::from((address, 848)));
     let mut member = Initiator::new(config, local, remote, now, &mut entropy::fill);
-    let mut config = responder::Config::new(Identification::fqdn(SERVER));
-    config.pre_shared_keys = Some(one_key(MEMBER, KEY));
+    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    config.pre_shared_keys = Some(single_pre_shared_key(MEMBER_FQDN, PRE_SHARED_KEY));
     config.fragment_size = fragment_size;
     let mut server = Responder::new(config, now, &mut entropy::fill);
 
     let mut packets = Vec::new();
-    let mut carry = |Transmit {
-                         local,
-                         remote,
-                         payload,
-                     }: &Transmit| {
+    let mut record = |Transmit {
+                          local,
+                          remote,
+                          payload,
+                      }: &Transmit| {
         packets.push(ip::datagram(
             (local.ip(), local.port()),
             (remote.ip(), remote.port()),
@@ -122,10 +122,10 @@ fn register(
         ));
     };
     loop {
-        let mut quiet = true;
+        let mut idle = true;
         while let Some(sent) = member.poll_transmit() {
-            quiet = false;
-            carry(&sent);
+            idle = false;
+            record(&sent);
             server.handle_datagram(
                 now,
                 0,
@@ -136,7 +136,7 @@ fn register(
             );
         }
         while let Some(event) = server.poll_event() {
-            quiet = false;
+            idle = false;
             match event {
                 responder::Event::Registration { handle, .. } => {
                     server
@@ -147,8 +147,8 @@ fn register(
             }
         }
         while let Some(sent) = server.poll_transmit() {
-            quiet = false;
-            carry(&sent);
+            idle = false;
+            record(&sent);
             member.handle_datagram(
                 now,
                 0,
@@ -158,7 +158,7 @@ fn register(
                 &mut entropy::fill,
             );
         }
-        if quiet {
+        if idle {
             break;
         }
     }
@@ -168,7 +168,7 @@ fn register(
         "{event:?}"
     );
     let keys = member.dissector_keys().expect("an established IKE SA");
-    Dialogue { keys, packets }
+    RegistrationTranscript { keys, packets }
 }
 
 fn signer() -> PrivateKey {
@@ -178,7 +178,7 @@ fn signer() -> PrivateKey {
 }
 
 /// Formats a line of tshark's IKEv2 decryption table.
-fn table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
+fn decryption_table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
     let [initiator_spi, responder_spi] = spis.map(hex::encode);
     let [initiator_key, responder_key] = keys.map(hex::encode);
     format!(
@@ -187,7 +187,7 @@ fn table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
 }
 
 fn registration_keys(keys: &DissectorKeys) -> String {
-    table_line(
+    decryption_table_line(
         [&keys.initiator_spi.0, &keys.responder_spi.0],
         [
             keys.initiator_encryption.as_bytes(),
@@ -198,31 +198,31 @@ fn registration_keys(keys: &DissectorKeys) -> String {
 
 fn rekey_keys() -> String {
     let material = group::rekey_material();
-    table_line(
+    decryption_table_line(
         [&group::REKEY_SPI.0[..8], &group::REKEY_SPI.0[8..]],
         [&material[..36]; 2],
     )
 }
 
-const DECODE: [&str; 2] = ["-d", "udp.port==848,isakmp"];
+const DECODE_AS_ISAKMP: [&str; 2] = ["-d", "udp.port==848,isakmp"];
 
 fn dissect(packets: &[Vec<u8>], table: String, fields: &[&str]) -> Vec<Vec<String>> {
     tshark::dissect(
         packets,
         &[("ikev2_decryption_table", table)],
-        &DECODE,
+        &DECODE_AS_ISAKMP,
         fields,
     )
 }
 
 /// Splits the comma-separated values of a repeated tshark field.
-fn values(field: &str) -> Vec<&str> {
+fn split_values(field: &str) -> Vec<&str> {
     field.split(',').filter(|value| !value.is_empty()).collect()
 }
 
 #[track_caller]
-fn contains_all(field: &str, expected: &[&str]) {
-    let found = values(field);
+fn assert_contains_all(field: &str, expected: &[&str]) {
+    let found = split_values(field);
     for value in expected {
         assert!(found.contains(value), "no {value} in {found:?}");
     }
@@ -231,7 +231,7 @@ fn contains_all(field: &str, expected: &[&str]) {
 #[test]
 #[ignore = "needs tshark"]
 fn tshark_dissects_both_messages_of_ike_sa_init() {
-    let dialogue = register(KeyExchangeChoice::X25519, 65_000, &signer());
+    let transcript = register(KeyExchangeChoice::X25519, 65_000, &signer());
     let fields = [
         "isakmp.exchangetype",
         "isakmp.typepayload",
@@ -248,39 +248,39 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
         "isakmp.rspi",
         "_ws.malformed",
     ];
-    let seen = dissect(&dialogue.packets, String::new(), &fields);
-    let [request, response, ..] = seen.as_slice() else {
-        panic!("{seen:?}")
+    let rows = dissect(&transcript.packets, String::new(), &fields);
+    let [request, response, ..] = rows.as_slice() else {
+        panic!("{rows:?}")
     };
-    for (message, packet) in [request, response].into_iter().zip(&dialogue.packets) {
-        let octets = hex::encode(packet);
+    for (message, packet) in [request, response].into_iter().zip(&transcript.packets) {
+        let bytes = hex::encode(packet);
         assert_eq!(message[0], "34");
         // Payload types: Security Association, Key Exchange, Nonce, Notify and Vendor ID.
-        contains_all(&message[1], &["33", "34", "40", "41", "43"]);
-        contains_all(&message[2], &["20"]);
-        contains_all(&message[3], &["6"]);
-        contains_all(&message[4], &["31"]);
+        assert_contains_all(&message[1], &["33", "34", "40", "41", "43"]);
+        assert_contains_all(&message[2], &["20"]);
+        assert_contains_all(&message[3], &["6"]);
+        assert_contains_all(&message[4], &["31"]);
         // Transform types: encryption, PRF, key exchange and key wrap (RFC 9838 §4.4.2.1).
-        contains_all(&message[5], &["1", "2", "4", "13"]);
+        assert_contains_all(&message[5], &["1", "2", "4", "13"]);
         assert_eq!(message[6], "31");
         for value in [&message[7], &message[8]] {
             assert!(
-                value.len() >= 64 && octets.contains(value.as_str()),
-                "{value} in {octets}"
+                value.len() >= 64 && bytes.contains(value.as_str()),
+                "{value} in {bytes}"
             );
         }
         assert_eq!(message[7].len(), 64, "an X25519 public key");
         // Notify types: NAT detection for source and destination, fragmentation support, and
         // signature hash algorithms.
-        contains_all(&message[9], &["16388", "16389", "16430", "16431"]);
+        assert_contains_all(&message[9], &["16388", "16389", "16430", "16431"]);
         assert_eq!(message[10].len(), 32, "our Vendor ID: {}", message[10]);
-        assert_eq!(message[11], hex::encode(dialogue.keys.initiator_spi.0));
+        assert_eq!(message[11], hex::encode(transcript.keys.initiator_spi.0));
         assert_eq!(message[13], "", "malformed");
     }
     assert_eq!(request[12], "0000000000000000");
-    assert_eq!(response[12], hex::encode(dialogue.keys.responder_spi.0));
+    assert_eq!(response[12], hex::encode(transcript.keys.responder_spi.0));
     assert_eq!(
-        values(&response[2]),
+        split_values(&response[2]),
         ["20"],
         "the response selects one cipher"
     );
@@ -288,7 +288,7 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
 
 /// The tshark fields to extract from encrypted messages. Fields of inner payloads are set only if
 /// decryption succeeds.
-const PROTECTED: [&str; 9] = [
+const DECRYPTED_FIELDS: [&str; 9] = [
     "isakmp.exchangetype",
     "isakmp.typepayload",
     "isakmp.id.data.fqdn",
@@ -301,8 +301,8 @@ const PROTECTED: [&str; 9] = [
 ];
 
 /// Returns the dissected messages with the given exchange type.
-fn of_exchange<'a>(seen: &'a [Vec<String>], exchange: &str) -> Vec<&'a Vec<String>> {
-    seen.iter()
+fn filter_by_exchange<'a>(rows: &'a [Vec<String>], exchange: &str) -> Vec<&'a Vec<String>> {
+    rows.iter()
         .filter(|message| message[0] == exchange)
         .collect()
 }
@@ -310,11 +310,11 @@ fn of_exchange<'a>(seen: &'a [Vec<String>], exchange: &str) -> Vec<&'a Vec<Strin
 /// Asserts that a GSA_AUTH exchange is well formed: ID and AUTH payloads from both sides, IDg from
 /// the member, and GSA and KD from the key server.
 #[track_caller]
-fn is_registration(request: &[String], response: &[String]) {
-    contains_all(&request[1], &["35", "39", "50"]);
-    assert_eq!(request[2], MEMBER);
-    contains_all(&response[1], &["36", "39", "51", "52"]);
-    assert_eq!(response[2], SERVER);
+fn assert_valid_gsa_auth(request: &[String], response: &[String]) {
+    assert_contains_all(&request[1], &["35", "39", "50"]);
+    assert_eq!(request[2], MEMBER_FQDN);
+    assert_contains_all(&response[1], &["36", "39", "51", "52"]);
+    assert_eq!(response[2], SERVER_FQDN);
     for message in [request, response] {
         assert_eq!(message[3], "2", "AUTH by pre-shared key");
         assert_eq!(
@@ -324,85 +324,89 @@ fn is_registration(request: &[String], response: &[String]) {
         );
     }
     // The request carries a GROUP_SENDER notification (RFC 9838 §4.7.2).
-    contains_all(&request[4], &["16429"]);
+    assert_contains_all(&request[4], &["16429"]);
 }
 
 #[test]
 #[ignore = "needs tshark"]
-fn tshark_with_the_keys_decrypts_gsa_auth_and_finds_its_icv_good() {
-    let dialogue = register(KeyExchangeChoice::X25519, 65_000, &signer());
-    let mut packets = dialogue.packets;
+fn tshark_decrypts_gsa_auth_and_verifies_icv() {
+    let transcript = register(KeyExchangeChoice::X25519, 65_000, &signer());
+    let mut packets = transcript.packets;
     let mut forged = packets.last().expect("GSA_AUTH").clone();
     *forged.last_mut().expect("an ICV") ^= 1;
     packets.push(forged);
-    let seen = dissect(&packets, registration_keys(&dialogue.keys), &PROTECTED);
-    let [request, response, forged] = of_exchange(&seen, "39")[..] else {
-        panic!("{seen:?}")
+    let rows = dissect(
+        &packets,
+        registration_keys(&transcript.keys),
+        &DECRYPTED_FIELDS,
+    );
+    let [request, response, forged] = filter_by_exchange(&rows, "39")[..] else {
+        panic!("{rows:?}")
     };
-    is_registration(request, response);
+    assert_valid_gsa_auth(request, response);
     assert_ne!(forged[7], "", "tshark must flag the forged ICV: {forged:?}");
 
-    let blind = dissect(&packets, String::new(), &PROTECTED);
+    let without_keys = dissect(&packets, String::new(), &DECRYPTED_FIELDS);
     assert!(
-        of_exchange(&blind, "39")
+        filter_by_exchange(&without_keys, "39")
             .iter()
             .all(|message| message[2].is_empty()),
-        "{blind:?}"
+        "{without_keys:?}"
     );
 }
 
 #[test]
 #[ignore = "needs tshark"]
-fn tshark_reassembles_and_decrypts_fragments_under_keys_with_ml_kem_in_them() {
-    let dialogue = register(KeyExchangeChoice::X25519MlKem768, 250, &signer());
-    let seen = dissect(
-        &dialogue.packets,
-        registration_keys(&dialogue.keys),
-        &PROTECTED,
+fn tshark_reassembles_and_decrypts_fragments_with_ml_kem_keys() {
+    let transcript = register(KeyExchangeChoice::X25519MlKem768, 250, &signer());
+    let rows = dissect(
+        &transcript.packets,
+        registration_keys(&transcript.keys),
+        &DECRYPTED_FIELDS,
     );
     assert!(
-        !of_exchange(&seen, "43").is_empty(),
-        "IKE_INTERMEDIATE: {seen:?}"
+        !filter_by_exchange(&rows, "43").is_empty(),
+        "IKE_INTERMEDIATE: {rows:?}"
     );
-    let messages = of_exchange(&seen, "39");
+    let messages = filter_by_exchange(&rows, "39");
     let fragments = messages
         .iter()
-        .filter(|message| values(&message[1]).contains(&"53"))
+        .filter(|message| split_values(&message[1]).contains(&"53"))
         .count();
     assert!(
         fragments > 1,
         "expected at least the response to be fragmented: {messages:?}"
     );
-    let whole: Vec<_> = messages
+    let reassembled: Vec<_> = messages
         .into_iter()
         .filter(|message| !message[2].is_empty())
         .collect();
-    let [request, response] = whole[..] else {
-        panic!("{seen:?}")
+    let [request, response] = reassembled[..] else {
+        panic!("{rows:?}")
     };
-    is_registration(request, response);
+    assert_valid_gsa_auth(request, response);
 }
 
 #[test]
 #[ignore = "needs tshark"]
-fn tshark_with_the_group_key_decrypts_a_gsa_rekey_and_finds_its_icv_good() {
+fn tshark_decrypts_gsa_rekey_and_verifies_icv() {
     let from = (IpAddr::V4(SERVER_ADDRESS), 848);
     let to = (IpAddr::V4(Ipv4Addr::new(239, 192, 0, 1)), 848);
-    let mut packets: Vec<_> = group::rekey(&signer(), 65_000)
+    let mut packets: Vec<_> = group::build_rekey(&signer(), 65_000)
         .iter()
         .map(|datagram| ip::datagram(from, to, datagram))
         .collect();
     let mut forged = packets.last().expect("one message").clone();
     *forged.last_mut().expect("an ICV") ^= 1;
     packets.push(forged);
-    let seen = dissect(&packets, rekey_keys(), &PROTECTED);
-    let [good, forged] = seen.as_slice() else {
-        panic!("{seen:?}")
+    let rows = dissect(&packets, rekey_keys(), &DECRYPTED_FIELDS);
+    let [good, forged] = rows.as_slice() else {
+        panic!("{rows:?}")
     };
     assert_eq!(good[0], "41");
-    contains_all(&good[1], &["51", "52", "42", "39"]);
+    assert_contains_all(&good[1], &["51", "52", "42", "39"]);
     assert_eq!(good[3], "14", "AUTH by digital signature");
-    assert_eq!(good[5], format!("{:08x}", group::OLD.0));
+    assert_eq!(good[5], format!("{:08x}", group::OLD_SPI.0));
     assert_eq!(good[6], format!("{:#010x}", group::MESSAGE_ID));
     assert_eq!((good[7].as_str(), good[8].as_str()), ("", ""), "{good:?}");
     assert_ne!(forged[7], "", "tshark must flag the forged ICV: {forged:?}");

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::support::ike::one_key;
+use crate::support::ike::single_pre_shared_key;
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
-use gikev2::initiator::{self, Initiator, Purpose, RegistrationParameters};
+use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{self, Grant, GrantKeys, InbandRekey, Responder};
 use gikev2::wire::{
     AddressRange, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, IdType,
@@ -24,15 +24,15 @@ use gikev2::wire::{
 use runtime::entropy;
 
 const PYTHON: &str = "/usr/bin/python3";
-const MEMBER: &str = "m-1.member.getvpn";
-const SERVER: &str = "ks-0.keyserver.getvpn";
-const KEY: &[u8] = b"correct horse battery staple 0001";
-const OLD: Spi = Spi(0xc0ff_ee01);
-const NEW: Spi = Spi(0xc0ff_ee02);
+const MEMBER_FQDN: &str = "m-1.member.getvpn";
+const SERVER_FQDN: &str = "ks-0.keyserver.getvpn";
+const PRE_SHARED_KEY: &[u8] = b"correct horse battery staple 0001";
+const OLD_SPI: Spi = Spi(0xc0ff_ee01);
+const NEW_SPI: Spi = Spi(0xc0ff_ee02);
 const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
 
 fn data_policy(spi: Spi) -> SaPolicy {
-    let everything = TrafficSelector::addresses(AddressRange::ANY_V4);
+    let everything = TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
         Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -50,7 +50,7 @@ fn rekey_policy() -> SaPolicy {
     };
     SaPolicy::Rekey(RekeySaPolicy {
         spi: REKEY_SPI,
-        source: TrafficSelector::addresses(AddressRange::ANY_V4),
+        source: TrafficSelector::from_addresses(AddressRange::ANY_V4),
         destination: multicast,
         transforms: vec![
             Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
@@ -64,33 +64,33 @@ fn rekey_policy() -> SaPolicy {
 }
 
 /// A member and a key server that are connected in memory, without delay or loss.
-struct Ends {
+struct ConnectedPair {
     now: Instant,
     member: Initiator,
     server: Responder,
     ike_sa: Option<responder::IkeSaHandle>,
 }
 
-impl Ends {
+impl ConnectedPair {
     fn new() -> Self {
         let now = Instant::now();
         let config = initiator::Config::new(
-            Identification::fqdn(MEMBER),
-            Credentials::PreSharedKey(Secret::from_slice(KEY)),
-            vec![IdentityPattern::new(IdType::FQDN, SERVER)],
-            Purpose::Registration(RegistrationParameters {
+            Identification::fqdn(MEMBER_FQDN),
+            Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY)),
+            vec![IdentityPattern::new(IdType::FQDN, SERVER_FQDN)],
+            IkeSaPurpose::Registration(RegistrationParameters {
                 group: Identification::group(1234),
                 capabilities: Vec::new(),
                 sender_ids: None,
-                acknowledges: false,
+                supports_rekey_acks: false,
                 used_traffic_keys: Vec::new(),
             }),
         );
         let [local, remote] =
             [[10, 1, 0, 2], [172, 20, 0, 2]].map(|ip| SocketAddr::from((ip, 848)));
         let member = Initiator::new(config, local, remote, now, &mut entropy::fill);
-        let mut config = responder::Config::new(Identification::fqdn(SERVER));
-        config.pre_shared_keys = Some(one_key(MEMBER, KEY));
+        let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+        config.pre_shared_keys = Some(single_pre_shared_key(MEMBER_FQDN, PRE_SHARED_KEY));
         Self {
             now,
             member,
@@ -101,18 +101,18 @@ impl Ends {
 
     /// Delivers datagrams until both sides are idle. Returns the datagrams that the key server
     /// sent.
-    fn carry(&mut self) -> Vec<Vec<u8>> {
-        let (now, mut said) = (self.now, Vec::new());
+    fn run_until_idle(&mut self) -> Vec<Vec<u8>> {
+        let (now, mut server_datagrams) = (self.now, Vec::new());
         loop {
-            let mut quiet = true;
+            let mut idle = true;
             while let Some(sent) = self.member.poll_transmit() {
-                quiet = false;
+                idle = false;
                 let (from, to) = (sent.local, sent.remote);
                 self.server
                     .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
             }
             while let Some(event) = self.server.poll_event() {
-                quiet = false;
+                idle = false;
                 if let responder::Event::Registration { handle, .. } = event {
                     self.ike_sa = Some(handle.ike_sa());
                     self.server
@@ -121,14 +121,14 @@ impl Ends {
                 }
             }
             while let Some(sent) = self.server.poll_transmit() {
-                quiet = false;
+                idle = false;
                 let (from, to) = (sent.local, sent.remote);
                 self.member
                     .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
-                said.push(sent.payload);
+                server_datagrams.push(sent.payload);
             }
-            if quiet {
-                return said;
+            if idle {
+                return server_datagrams;
             }
         }
     }
@@ -137,11 +137,11 @@ impl Ends {
 fn grant() -> Grant {
     Grant {
         gsa: GroupSecurityAssociation {
-            policies: vec![data_policy(OLD)],
+            policies: vec![data_policy(OLD_SPI)],
             group_wide: None,
         },
         keys: GrantKeys {
-            data: vec![(OLD, Secret::new(vec![1; 36]))],
+            data: vec![(OLD_SPI, Secret::new(vec![1; 36]))],
             ..GrantKeys::default()
         },
         registration_id: 1,
@@ -150,10 +150,10 @@ fn grant() -> Grant {
 
 #[test]
 #[ignore = "needs python3-cryptography"]
-fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_no_auth() {
-    let mut ends = Ends::new();
-    ends.carry();
-    let event = ends.member.poll_event();
+fn inband_rekey_wraps_keys_with_ike_sa_key_and_has_no_auth() {
+    let mut pair = ConnectedPair::new();
+    pair.run_until_idle();
+    let event = pair.member.poll_event();
     assert!(
         matches!(event, Some(initiator::Event::Registered(_))),
         "{event:?}"
@@ -161,7 +161,7 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
     let (data, rekey): (Vec<u8>, Vec<u8>) = ((0xc0..0xe4).collect(), (0..68).collect());
     let content = InbandRekey::Keys {
         gsa: GroupSecurityAssociation {
-            policies: vec![rekey_policy(), data_policy(NEW)],
+            policies: vec![rekey_policy(), data_policy(NEW_SPI)],
             group_wide: Some(GroupWidePolicy {
                 activation_delay_seconds: Some(10),
                 deactivation_delay_seconds: Some(20),
@@ -169,23 +169,23 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
             }),
         },
         rekey: Some((REKEY_SPI, Secret::from_slice(&rekey))),
-        data: vec![(NEW, Secret::from_slice(&data))],
+        data: vec![(NEW_SPI, Secret::from_slice(&data))],
     };
-    let ike_sa = ends.ike_sa.expect("a registration");
-    ends.server
-        .rekey_inband(ends.now, ike_sa, &content, &mut entropy::fill)
+    let ike_sa = pair.ike_sa.expect("a registration");
+    pair.server
+        .rekey_inband(pair.now, ike_sa, &content, &mut entropy::fill)
         .expect("sent");
-    let said = ends.carry();
-    let [message] = said.as_slice() else {
-        panic!("{} datagrams", said.len());
+    let server_datagrams = pair.run_until_idle();
+    let [message] = server_datagrams.as_slice() else {
+        panic!("{} datagrams", server_datagrams.len());
     };
-    let event = ends.member.poll_event();
+    let event = pair.member.poll_event();
     assert!(
         matches!(event, Some(initiator::Event::Rekeyed(_))),
         "{event:?}"
     );
 
-    let keys = ends.member.dissector_keys().expect("an established IKE SA");
+    let keys = pair.member.dissector_keys().expect("an established IKE SA");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/inband.py");
     let job = serde_json::json!({
         "message": hex::encode(message),
@@ -210,7 +210,7 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
             "bags": [6, 3],
             "keys": {
                 hex::encode(REKEY_SPI.0): hex::encode(&rekey),
-                hex::encode(NEW.0.to_be_bytes()): hex::encode(&data),
+                hex::encode(NEW_SPI.0.to_be_bytes()): hex::encode(&data),
             },
         })
     );

@@ -13,21 +13,21 @@ use gikev2::crypto::signature::PrivateKey;
 use keyserver::signing_key::{self, SigningKeyMaterial};
 
 /// A fragment size larger than any message, which disables fragmentation.
-const WHOLE: usize = 65_000;
+const NO_FRAGMENTATION: usize = 65_000;
 
 /// The signature of a GSA_REKEY message and the data that it covers.
-struct Signed {
+struct RekeySignature {
     /// DER AlgorithmIdentifier in the AUTH payload.
     algorithm: Vec<u8>,
     signature: Vec<u8>,
     /// The signed data: `A | P` from RFC 9838 §2.4.1.1, with the signature field zeroed.
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 /// Decrypts a GSA_REKEY message, and extracts its signature and the signed data.
-fn take_apart(message: &[u8]) -> Signed {
-    const HEADER: usize = 28 + 4;
-    const AUTHENTICATION: u8 = 39;
+fn extract_signature(message: &[u8]) -> RekeySignature {
+    const HEADER_LEN: usize = 28 + 4;
+    const AUTH_PAYLOAD_TYPE: u8 = 39;
     const DIGITAL_SIGNATURE: u8 = 14;
     assert_eq!(
         (message[16], message[18]),
@@ -40,52 +40,52 @@ fn take_apart(message: &[u8]) -> Signed {
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).expect("a key"));
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(salt);
-    nonce[4..].copy_from_slice(&message[HEADER..HEADER + 8]);
-    let mut text = message[HEADER + 8..].to_vec();
+    nonce[4..].copy_from_slice(&message[HEADER_LEN..HEADER_LEN + 8]);
+    let mut plaintext = message[HEADER_LEN + 8..].to_vec();
     let length = key
         .open_in_place(
             Nonce::assume_unique_for_key(nonce),
-            Aad::from(&message[..HEADER]),
-            &mut text,
+            Aad::from(&message[..HEADER_LEN]),
+            &mut plaintext,
         )
         .expect("the ICV is good")
         .len();
-    text.truncate(length);
-    let padding = usize::from(*text.last().expect("a Pad Length"));
-    let mut chain = text[..length - 1 - padding].to_vec();
+    plaintext.truncate(length);
+    let padding = usize::from(*plaintext.last().expect("a Pad Length"));
+    let mut chain = plaintext[..length - 1 - padding].to_vec();
 
     let mut next = message[28];
-    let mut at = 0;
-    while next != AUTHENTICATION {
+    let mut offset = 0;
+    while next != AUTH_PAYLOAD_TYPE {
         assert_ne!(next, 0, "no AUTH payload");
-        next = chain[at];
-        at += usize::from(u16::from_be_bytes([chain[at + 2], chain[at + 3]]));
+        next = chain[offset];
+        offset += usize::from(u16::from_be_bytes([chain[offset + 2], chain[offset + 3]]));
     }
-    let end = at + usize::from(u16::from_be_bytes([chain[at + 2], chain[at + 3]]));
+    let end = offset + usize::from(u16::from_be_bytes([chain[offset + 2], chain[offset + 3]]));
     assert_eq!(
-        (chain[at], end),
+        (chain[offset], end),
         (0, chain.len()),
         "AUTH is the last payload"
     );
-    assert_eq!(chain[at + 4], DIGITAL_SIGNATURE);
-    let algorithm_end = at + 9 + usize::from(chain[at + 8]);
-    let algorithm = chain[at + 9..algorithm_end].to_vec();
+    assert_eq!(chain[offset + 4], DIGITAL_SIGNATURE);
+    let algorithm_end = offset + 9 + usize::from(chain[offset + 8]);
+    let algorithm = chain[offset + 9..algorithm_end].to_vec();
     let signature = chain[algorithm_end..].to_vec();
     chain[algorithm_end..].fill(0);
 
-    let mut octets = message[..HEADER].to_vec();
-    let length = HEADER + chain.len();
-    octets[24..28].copy_from_slice(&u32::try_from(length).expect("a message").to_be_bytes());
-    octets[30..32].copy_from_slice(
+    let mut bytes = message[..HEADER_LEN].to_vec();
+    let length = HEADER_LEN + chain.len();
+    bytes[24..28].copy_from_slice(&u32::try_from(length).expect("a message").to_be_bytes());
+    bytes[30..32].copy_from_slice(
         &u16::try_from(4 + chain.len())
             .expect("a payload")
             .to_be_bytes(),
     );
-    octets.extend_from_slice(&chain);
-    Signed {
+    bytes.extend_from_slice(&chain);
+    RekeySignature {
         algorithm,
         signature,
-        octets,
+        bytes,
     }
 }
 
@@ -95,7 +95,7 @@ fn openssl_verifies(
     algorithm: SignatureAlgorithm,
     public_key: &[u8],
     signature: &[u8],
-    octets: &[u8],
+    bytes: &[u8],
 ) -> bool {
     let directory = tempfile::tempdir().expect("a directory");
     let file = |name: &str, content: &[u8]| {
@@ -121,19 +121,19 @@ fn openssl_verifies(
         .arg("-sigfile")
         .arg(file("signature", signature))
         .arg("-in")
-        .arg(file("octets", octets))
+        .arg(file("octets", bytes))
         .output()
         .expect("openssl starts");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned()
         + &String::from_utf8_lossy(&output.stderr);
     // Any other output means that OpenSSL was invoked incorrectly.
-    let verdict = printed.contains("Signature Verified Successfully");
+    let verified = printed.contains("Signature Verified Successfully");
     assert!(
-        verdict || printed.contains("Signature Verification Failure"),
+        verified || printed.contains("Signature Verification Failure"),
         "{printed}"
     );
-    assert_eq!(output.status.success(), verdict, "{printed}");
-    verdict
+    assert_eq!(output.status.success(), verified, "{printed}");
+    verified
 }
 
 fn openssl(arguments: &[&str], input: &[u8]) -> String {
@@ -144,28 +144,28 @@ fn openssl(arguments: &[&str], input: &[u8]) -> String {
 
 const PASSPHRASE: &str = "a long passphrase for tests";
 
-fn key(algorithm: SignatureAlgorithm) -> SigningKeyMaterial {
+fn generate_key(algorithm: SignatureAlgorithm) -> SigningKeyMaterial {
     signing_key::generate(algorithm).expect("a key")
 }
 
-fn openssl_verifies_a_rekey(algorithm: SignatureAlgorithm, name: &str) {
-    let key = key(algorithm);
+fn assert_openssl_verifies_rekey(algorithm: SignatureAlgorithm, name: &str) {
+    let key = generate_key(algorithm);
     let signer = PrivateKey::from_pkcs8(&key.private_key).expect("a valid signing key");
-    let datagrams = group::rekey(&signer, WHOLE);
+    let datagrams = group::build_rekey(&signer, NO_FRAGMENTATION);
     let [message] = datagrams.as_slice() else {
         panic!("one datagram")
     };
-    let signed = take_apart(message);
+    let signed = extract_signature(message);
     let identifier = openssl(&["asn1parse", "-inform", "DER"], &signed.algorithm);
     assert!(identifier.contains(name), "{identifier}");
     assert!(openssl_verifies(
         algorithm,
         &key.public_key,
         &signed.signature,
-        &signed.octets
+        &signed.bytes
     ));
 
-    let mut changed = signed.octets.clone();
+    let mut changed = signed.bytes.clone();
     *changed.last_mut().expect("not empty") ^= 1;
     assert!(!openssl_verifies(
         algorithm,
@@ -178,27 +178,27 @@ fn openssl_verifies_a_rekey(algorithm: SignatureAlgorithm, name: &str) {
         algorithm,
         &other.public_key,
         &signed.signature,
-        &signed.octets
+        &signed.bytes
     ));
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn openssl_verifies_the_rsa_pss_signature_of_a_rekey() {
-    openssl_verifies_a_rekey(SignatureAlgorithm::RsaPss3072, "rsassaPss");
+    assert_openssl_verifies_rekey(SignatureAlgorithm::RsaPss3072, "rsassaPss");
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn openssl_verifies_the_ed25519_signature_of_a_rekey() {
-    openssl_verifies_a_rekey(SignatureAlgorithm::Ed25519, "ED25519");
+    assert_openssl_verifies_rekey(SignatureAlgorithm::Ed25519, "ED25519");
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn openssl_opens_an_exported_signing_key_and_finds_the_announced_public_key_in_it() {
+fn openssl_decrypts_exported_signing_key_with_matching_public_key() {
     for algorithm in [SignatureAlgorithm::RsaPss3072, SignatureAlgorithm::Ed25519] {
-        let key = key(algorithm);
+        let key = generate_key(algorithm);
         let exported = signing_key::export(&key.private_key, PASSPHRASE).expect("an export");
         assert!(
             exported.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----"),

@@ -8,42 +8,42 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::support::endpoint::run_until;
-use crate::support::ike::one_key;
-use crate::support::namespaces::{Cable, OURS, THEIRS};
-use crate::support::pki::{Authority, Kind};
+use crate::support::ike::single_pre_shared_key;
+use crate::support::namespaces::{OUR_ADDRESS, PEER_ADDRESS, VethLink};
+use crate::support::pki::{KeyType, TestCa};
 use e2e::strongswan::Charon;
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
-use gikev2::initiator::{self, Initiator, InitiatorError, Purpose};
+use gikev2::initiator::{self, IkeSaPurpose, Initiator, InitiatorError};
 use gikev2::responder::{self, Responder};
 use gikev2::wire::{IdType, Identification};
 use runtime::entropy;
 
 /// The IKE identity of the getvpn key server.
-const SERVER: &str = "ks-0.keyserver.getvpn";
-const MEMBER: &str = "m-1.member.getvpn";
-const CHARON: &str = "charon.strongswan.getvpn";
-const KEY: &str = "correct horse battery staple 0001";
+const SERVER_FQDN: &str = "ks-0.keyserver.getvpn";
+const MEMBER_FQDN: &str = "m-1.member.getvpn";
+const CHARON_FQDN: &str = "charon.strongswan.getvpn";
+const PRE_SHARED_KEY: &str = "correct horse battery staple 0001";
 
 /// Returns the swanctl configuration of a connection to getvpn, whose identity is `our_id`. `local`
 /// and `remote` are the authentication settings for charon and its peer.
-fn connection(ours: &str, local: &str, remote: &str) -> String {
+fn swanctl_connection(our_id: &str, local: &str, remote: &str) -> String {
     format!(
         "connections {{
   getvpn {{
     version = 2
-    local_addrs = {THEIRS}
-    remote_addrs = {OURS}
+    local_addrs = {PEER_ADDRESS}
+    remote_addrs = {OUR_ADDRESS}
     proposals = aes256gcm16-prfsha256-x25519
     childless = force
     mobike = no
     local {{
-      id = {CHARON}
+      id = {CHARON_FQDN}
       {local}
     }}
     remote {{
-      id = {ours}
+      id = {our_id}
       {remote}
     }}
   }}
@@ -52,54 +52,59 @@ fn connection(ours: &str, local: &str, remote: &str) -> String {
     )
 }
 
-fn charon_by_key(cable: &Cable, ours: &str, key: &str) -> Charon {
+fn start_charon_with_psk(link: &VethLink, our_id: &str, key: &str) -> Charon {
     let secrets =
-        format!("secrets {{\n  ike-1 {{\n    id = {ours}\n    secret = \"{key}\"\n  }}\n}}\n");
-    let configuration = connection(ours, "auth = psk", "auth = psk") + &secrets;
-    Charon::start(cable.theirs(), &configuration, &[]).expect("charon starts")
+        format!("secrets {{\n  ike-1 {{\n    id = {our_id}\n    secret = \"{key}\"\n  }}\n}}\n");
+    let configuration = swanctl_connection(our_id, "auth = psk", "auth = psk") + &secrets;
+    Charon::start(link.peer_netns(), &configuration, &[]).expect("charon starts")
 }
 
-fn charon_by_certificate(cable: &Cable, ours: &str, authority: &Authority, kind: Kind) -> Charon {
-    let issued = authority.issue(CHARON, kind);
-    let configuration = connection(
-        ours,
+fn start_charon_with_certificate(
+    link: &VethLink,
+    our_id: &str,
+    ca: &TestCa,
+    kind: KeyType,
+) -> Charon {
+    let issued = ca.issue(CHARON_FQDN, kind);
+    let configuration = swanctl_connection(
+        our_id,
         "auth = pubkey\n certs = charon.pem",
         "auth = pubkey\n cacerts = ca.pem",
     );
     let files = [
         ("x509/charon.pem", issued.pem()),
         ("private/charon.pem", issued.key_pem()),
-        ("x509ca/ca.pem", authority.pem()),
+        ("x509ca/ca.pem", ca.pem()),
     ];
     let files: Vec<_> = files
         .iter()
         .map(|(name, text)| (*name, text.as_bytes()))
         .collect();
-    Charon::start(cable.theirs(), &configuration, &files).expect("charon starts")
+    Charon::start(link.peer_netns(), &configuration, &files).expect("charon starts")
 }
 
 /// Returns charon's name for the signature scheme that is used with this key type.
-fn signature(kind: Kind) -> &'static str {
+fn signature_scheme_name(kind: KeyType) -> &'static str {
     match kind {
-        Kind::Rsa => "RSA_EMSA_PSS_SHA2_256_SALT_32",
-        Kind::EcdsaP256 => "ECDSA_WITH_SHA256_DER",
+        KeyType::Rsa => "RSA_EMSA_PSS_SHA2_256_SALT_32",
+        KeyType::EcdsaP256 => "ECDSA_WITH_SHA256_DER",
     }
 }
 
 /// Asserts that charon logs successful authentication of both sides with the expected signature
 /// scheme.
-fn both_signed(charon: &Charon, ours: &str, kind: Kind) {
-    for who in [format!("'{ours}'"), format!("'{CHARON}' (myself)")] {
+fn assert_both_signed(charon: &Charon, our_id: &str, kind: KeyType) {
+    for identity in [format!("'{our_id}'"), format!("'{CHARON_FQDN}' (myself)")] {
         let line = format!(
-            "authentication of {who} with {} successful",
-            signature(kind)
+            "authentication of {identity} with {} successful",
+            signature_scheme_name(kind)
         );
         wait_for_log(charon, &line);
     }
 }
 
-fn sockets(cable: &Cable) -> [UdpSocket; 2] {
-    [cable.socket(500), cable.socket(4500)]
+fn sockets(link: &VethLink) -> [UdpSocket; 2] {
+    [link.bind(500), link.bind(4500)]
 }
 
 /// Waits until charon has logged `text`.
@@ -117,15 +122,15 @@ pub(crate) fn wait_for_log(charon: &Charon, text: &str) {
 
 /// Makes charon initiate an IKE SA with the getvpn responder. Returns the results of
 /// `swanctl --initiate` and of the responder.
-fn charon_calls(
-    cable: &Cable,
+fn initiate_from_charon(
+    link: &VethLink,
     charon: &Charon,
     config: responder::Config,
 ) -> (
     Result<String, String>,
     Result<Identification, responder::RejectReason>,
 ) {
-    let sockets = sockets(cable);
+    let sockets = sockets(link);
     let mut server = Responder::new(config, Instant::now(), &mut entropy::fill);
     std::thread::scope(|scope| {
         let call = scope.spawn(|| {
@@ -137,7 +142,7 @@ fn charon_calls(
             responder::Event::Authenticated {
                 identity, remote, ..
             } => {
-                assert_eq!(remote.ip(), THEIRS);
+                assert_eq!(remote.ip(), PEER_ADDRESS);
                 ControlFlow::Break(Ok(identity))
             }
             responder::Event::Rejected { reason, .. } => ControlFlow::Break(Err(reason)),
@@ -147,70 +152,81 @@ fn charon_calls(
     })
 }
 
-fn charon_is_admitted(cable: &Cable, charon: &Charon, config: responder::Config) {
-    let (charon_says, we_say) = charon_calls(cable, charon, config);
+fn assert_charon_authenticates(link: &VethLink, charon: &Charon, config: responder::Config) {
+    let (charon_result, server_result) = initiate_from_charon(link, charon, config);
     assert_eq!(
-        we_say.expect("we admit charon"),
-        Identification::fqdn(CHARON)
+        server_result.expect("we admit charon"),
+        Identification::fqdn(CHARON_FQDN)
     );
-    let printed = charon_says.expect("swanctl --initiate succeeds");
+    let printed = charon_result.expect("swanctl --initiate succeeds");
     assert!(
         printed.contains("initiate completed successfully"),
         "{printed}"
     );
     wait_for_log(
         charon,
-        &format!("established between {THEIRS}[{CHARON}]...{OURS}[{SERVER}]"),
+        &format!(
+            "established between {PEER_ADDRESS}[{CHARON_FQDN}]...{OUR_ADDRESS}[{SERVER_FQDN}]"
+        ),
     );
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
-    let cable = Cable::lay();
-    let charon = charon_by_key(&cable, SERVER, KEY);
-    let mut config = responder::Config::new(Identification::fqdn(SERVER));
-    config.pre_shared_keys = Some(one_key(CHARON, KEY.as_bytes()));
-    charon_is_admitted(&cable, &charon, config);
+    let link = VethLink::create();
+    let charon = start_charon_with_psk(&link, SERVER_FQDN, PRE_SHARED_KEY);
+    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    config.pre_shared_keys = Some(single_pre_shared_key(
+        CHARON_FQDN,
+        PRE_SHARED_KEY.as_bytes(),
+    ));
+    assert_charon_authenticates(&link, &charon, config);
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
-fn charon_with_a_wrong_pre_shared_key_is_refused_by_our_key_server() {
-    let cable = Cable::lay();
-    let charon = charon_by_key(&cable, SERVER, "another key, just as long as ours");
-    let mut config = responder::Config::new(Identification::fqdn(SERVER));
-    config.pre_shared_keys = Some(one_key(CHARON, KEY.as_bytes()));
-    let (charon_says, we_say) = charon_calls(&cable, &charon, config);
-    we_say.expect_err("the key server rejects charon");
-    let error = charon_says.expect_err("charon reports the rejection");
+fn key_server_rejects_charon_with_wrong_pre_shared_key() {
+    let link = VethLink::create();
+    let charon = start_charon_with_psk(&link, SERVER_FQDN, "another key, just as long as ours");
+    let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+    config.pre_shared_keys = Some(single_pre_shared_key(
+        CHARON_FQDN,
+        PRE_SHARED_KEY.as_bytes(),
+    ));
+    let (charon_result, server_result) = initiate_from_charon(&link, &charon, config);
+    server_result.expect_err("the key server rejects charon");
+    let error = charon_result.expect_err("charon reports the rejection");
     assert!(error.contains("AUTHENTICATION_FAILED"), "{error}");
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_certificate() {
-    for kind in [Kind::Rsa, Kind::EcdsaP256] {
-        let cable = Cable::lay();
-        let authority = Authority::new();
-        let charon = charon_by_certificate(&cable, SERVER, &authority, kind);
-        let mut config = responder::Config::new(Identification::fqdn(SERVER));
-        config.certificate = Some(authority.credentials(SERVER, kind));
-        charon_is_admitted(&cable, &charon, config);
-        both_signed(&charon, SERVER, kind);
+    for kind in [KeyType::Rsa, KeyType::EcdsaP256] {
+        let link = VethLink::create();
+        let ca = TestCa::new();
+        let charon = start_charon_with_certificate(&link, SERVER_FQDN, &ca, kind);
+        let mut config = responder::Config::new(Identification::fqdn(SERVER_FQDN));
+        config.certificate = Some(ca.credentials(SERVER_FQDN, kind));
+        assert_charon_authenticates(&link, &charon, config);
+        assert_both_signed(&charon, SERVER_FQDN, kind);
     }
 }
 
 /// Initiates an IKE SA with charon as a member, and returns charon's authenticated identity.
-fn we_call(cable: &Cable, credentials: Credentials) -> Result<Identification, InitiatorError> {
-    let sockets = sockets(cable);
+fn initiate_to_charon(
+    link: &VethLink,
+    credentials: Credentials,
+) -> Result<Identification, InitiatorError> {
+    let sockets = sockets(link);
     let config = initiator::Config::new(
-        Identification::fqdn(MEMBER),
+        Identification::fqdn(MEMBER_FQDN),
         credentials,
-        vec![IdentityPattern::new(IdType::FQDN, CHARON)],
-        Purpose::ChildlessAuthentication,
+        vec![IdentityPattern::new(IdType::FQDN, CHARON_FQDN)],
+        IkeSaPurpose::ChildlessAuthentication,
     );
-    let [local, remote] = [OURS, THEIRS].map(|address| SocketAddr::new(address, 500));
+    let [local, remote] = [OUR_ADDRESS, PEER_ADDRESS].map(|address| SocketAddr::new(address, 500));
     let mut member = Initiator::new(config, local, remote, Instant::now(), &mut entropy::fill);
     run_until(&mut member, &sockets, |event| match event {
         initiator::Event::Authenticated { peer } => ControlFlow::Break(Ok(peer)),
@@ -219,40 +235,42 @@ fn we_call(cable: &Cable, credentials: Credentials) -> Result<Identification, In
     })
 }
 
-fn we_are_admitted(cable: &Cable, charon: &Charon, credentials: Credentials) {
-    let peer = we_call(cable, credentials)
+fn assert_member_authenticates(link: &VethLink, charon: &Charon, credentials: Credentials) {
+    let peer = initiate_to_charon(link, credentials)
         .unwrap_or_else(|error| panic!("not authenticated: {error}\n{}", charon.log()));
-    assert_eq!(peer, Identification::fqdn(CHARON));
+    assert_eq!(peer, Identification::fqdn(CHARON_FQDN));
     wait_for_log(
         charon,
-        &format!("established between {THEIRS}[{CHARON}]...{OURS}[{MEMBER}]"),
+        &format!(
+            "established between {PEER_ADDRESS}[{CHARON_FQDN}]...{OUR_ADDRESS}[{MEMBER_FQDN}]"
+        ),
     );
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_pre_shared_key() {
-    let cable = Cable::lay();
-    let charon = charon_by_key(&cable, MEMBER, KEY);
-    we_are_admitted(
-        &cable,
+    let link = VethLink::create();
+    let charon = start_charon_with_psk(&link, MEMBER_FQDN, PRE_SHARED_KEY);
+    assert_member_authenticates(
+        &link,
         &charon,
-        Credentials::PreSharedKey(Secret::from_slice(KEY.as_bytes())),
+        Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY.as_bytes())),
     );
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
-fn our_member_with_a_wrong_pre_shared_key_is_refused_by_charon() {
-    let cable = Cable::lay();
-    let charon = charon_by_key(&cable, MEMBER, "another key, just as long as ours");
-    let error = we_call(
-        &cable,
-        Credentials::PreSharedKey(Secret::from_slice(KEY.as_bytes())),
+fn charon_rejects_member_with_wrong_pre_shared_key() {
+    let link = VethLink::create();
+    let charon = start_charon_with_psk(&link, MEMBER_FQDN, "another key, just as long as ours");
+    let error = initiate_to_charon(
+        &link,
+        Credentials::PreSharedKey(Secret::from_slice(PRE_SHARED_KEY.as_bytes())),
     )
     .expect_err("charon rejects the member");
     assert!(
-        matches!(error, InitiatorError::RefusedByPeer),
+        matches!(error, InitiatorError::RejectedByPeer),
         "{error:?}\n{}",
         charon.log()
     );
@@ -261,15 +279,15 @@ fn our_member_with_a_wrong_pre_shared_key_is_refused_by_charon() {
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_certificate() {
-    for kind in [Kind::Rsa, Kind::EcdsaP256] {
-        let cable = Cable::lay();
-        let authority = Authority::new();
-        let charon = charon_by_certificate(&cable, MEMBER, &authority, kind);
-        we_are_admitted(
-            &cable,
+    for kind in [KeyType::Rsa, KeyType::EcdsaP256] {
+        let link = VethLink::create();
+        let ca = TestCa::new();
+        let charon = start_charon_with_certificate(&link, MEMBER_FQDN, &ca, kind);
+        assert_member_authenticates(
+            &link,
             &charon,
-            Credentials::Certificate(authority.credentials(MEMBER, kind)),
+            Credentials::Certificate(ca.credentials(MEMBER_FQDN, kind)),
         );
-        both_signed(&charon, MEMBER, kind);
+        assert_both_signed(&charon, MEMBER_FQDN, kind);
     }
 }

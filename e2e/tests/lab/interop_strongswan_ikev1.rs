@@ -18,51 +18,51 @@ use runtime::entropy;
 
 use crate::interop_strongswan::wait_for_log;
 use crate::support::endpoint::{run_until, unix_time};
-use crate::support::namespaces::{Cable, INSIDE, OURS, THEIRS};
-use crate::support::pki::{Authority, Kind};
+use crate::support::namespaces::{OUR_ADDRESS, PEER_ADDRESS, PRIVATE_ADDRESS, VethLink};
+use crate::support::pki::{KeyType, TestCa};
 
 /// The notification with which charon rejects GDOI payloads (RFC 2408 §3.14.1).
 const INVALID_PAYLOAD_TYPE: NotifyType = NotifyType(1);
-const KEY: &str = "correct horse battery staple 0001";
+const PRE_SHARED_KEY: &str = "correct horse battery staple 0001";
 /// The DNS name in getvpn's certificate.
-const OUR_NAME: &str = "ours.getvpn";
-const CHARON: &str = "charon.strongswan.getvpn";
+const OUR_FQDN: &str = "ours.getvpn";
+const CHARON_FQDN: &str = "charon.strongswan.getvpn";
 
-struct OneKey(Secret);
+struct SinglePreSharedKey(Secret);
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePreSharedKey {
     fn key(&self, address: IpAddr) -> Option<&Secret> {
-        (address == THEIRS).then_some(&self.0)
+        (address == PEER_ADDRESS).then_some(&self.0)
     }
 }
 
-fn key() -> Secret {
-    Secret::from_slice(KEY.as_bytes())
+fn pre_shared_key() -> Secret {
+    Secret::from_slice(PRE_SHARED_KEY.as_bytes())
 }
 
 /// A strongSwan charon daemon at the remote end of a veth link.
-struct Peer {
+struct CharonPeer {
     charon: Charon,
-    cable: Cable,
+    link: VethLink,
     /// getvpn's certificate credentials, if both sides authenticate with certificates.
     certificate: Option<Credentials>,
     /// The public address of the side that is behind a NAT, if any.
-    translated: Option<IpAddr>,
+    nat_address: Option<IpAddr>,
 }
 
-impl Peer {
-    fn start(certificates: bool, translated: Option<IpAddr>) -> Self {
-        let cable = Cable::lay();
-        translated.inspect(|end| cable.translate(*end));
-        let own = if translated == Some(THEIRS) {
-            INSIDE
+impl CharonPeer {
+    fn start(certificates: bool, nat_address: Option<IpAddr>) -> Self {
+        let link = VethLink::create();
+        nat_address.inspect(|side| link.enable_nat(*side));
+        let local_address = if nat_address == Some(PEER_ADDRESS) {
+            PRIVATE_ADDRESS
         } else {
-            THEIRS
+            PEER_ADDRESS
         };
         let (local, remote) = if certificates {
             (
-                format!("auth = pubkey\n id = {CHARON}\n certs = charon.pem"),
-                format!("auth = pubkey\n id = {OUR_NAME}\n cacerts = ca.pem"),
+                format!("auth = pubkey\n id = {CHARON_FQDN}\n certs = charon.pem"),
+                format!("auth = pubkey\n id = {OUR_FQDN}\n cacerts = ca.pem"),
             )
         } else {
             ("auth = psk".to_owned(), "auth = psk".to_owned())
@@ -71,8 +71,8 @@ impl Peer {
             "connections {{
   getvpn {{
     version = 1
-    local_addrs = {own}
-    remote_addrs = {OURS}
+    local_addrs = {local_address}
+    remote_addrs = {OUR_ADDRESS}
     proposals = aes256-sha256-modp2048
     dpd_delay = 1s
     local {{
@@ -85,63 +85,71 @@ impl Peer {
 }}
 secrets {{
   ike-1 {{
-    secret = \"{KEY}\"
+    secret = \"{PRE_SHARED_KEY}\"
   }}
 }}
 "
         );
-        let authority = Authority::new();
-        let issued = authority.issue(CHARON, Kind::Rsa);
-        let (certificate, key, trusted) = (issued.pem(), issued.key_pem(), authority.pem());
+        let ca = TestCa::new();
+        let issued = ca.issue(CHARON_FQDN, KeyType::Rsa);
+        let (certificate, key, ca_pem) = (issued.pem(), issued.key_pem(), ca.pem());
         let files = [
             ("x509/charon.pem", certificate.as_bytes()),
             ("private/charon.pem", key.as_bytes()),
-            ("x509ca/ca.pem", trusted.as_bytes()),
+            ("x509ca/ca.pem", ca_pem.as_bytes()),
         ];
         Self {
-            charon: Charon::start(cable.theirs(), &configuration, &files).expect("charon starts"),
-            cable,
-            certificate: certificates.then(|| authority.credentials_for_gdoi(OUR_NAME)),
-            translated,
+            charon: Charon::start(link.peer_netns(), &configuration, &files)
+                .expect("charon starts"),
+            link,
+            certificate: certificates.then(|| ca.credentials_for_gdoi(OUR_FQDN)),
+            nat_address,
         }
     }
 
     /// Asserts that charon's log shows an established SA, correct NAT detection and a DPD
     /// acknowledgement from getvpn.
-    fn assert_was_content(&self) {
-        let ours = match (&self.certificate, self.translated) {
-            (Some(_), _) => OUR_NAME.to_owned(),
-            (None, Some(OURS)) => INSIDE.to_string(),
-            (None, _) => OURS.to_string(),
+    fn assert_established(&self) {
+        let our_id = match (&self.certificate, self.nat_address) {
+            (Some(_), _) => OUR_FQDN.to_owned(),
+            (None, Some(OUR_ADDRESS)) => PRIVATE_ADDRESS.to_string(),
+            (None, _) => OUR_ADDRESS.to_string(),
         };
         wait_for_log(&self.charon, "established between");
         wait_for_log(&self.charon, "N(DPD_ACK)");
         let log = self.charon.log();
-        assert!(log.contains(&format!("...{OURS}[{ours}]")), "{log}");
+        assert!(
+            log.contains(&format!("...{OUR_ADDRESS}[{our_id}]")),
+            "{log}"
+        );
         assert!(log.contains("received NAT-T (RFC 3947) vendor ID"), "{log}");
-        for (end, words) in [
-            (THEIRS, "local host is behind NAT"),
-            (OURS, "remote host is behind NAT"),
+        for (side, log_line) in [
+            (PEER_ADDRESS, "local host is behind NAT"),
+            (OUR_ADDRESS, "remote host is behind NAT"),
         ] {
-            assert_eq!(log.contains(words), self.translated == Some(end), "{log}");
+            assert_eq!(
+                log.contains(log_line),
+                self.nat_address == Some(side),
+                "{log}"
+            );
         }
     }
 
     /// Makes charon establish and then delete an SA with the getvpn responder. Returns the identity
     /// that charon authenticated as.
-    fn authenticates_to_our_key_server(&self) -> Identification {
-        let mut config = responder::Config::new(Box::new(OneKey(key())));
+    fn run_as_initiator(&self) -> Identification {
+        let mut config = responder::Config::new(Box::new(SinglePreSharedKey(pre_shared_key())));
         config.certificate = self.certificate.clone();
         let mut server = Responder::new(config);
         server.set_unix_time(unix_time());
-        let sockets = [500, 4500].map(|port| self.cable.socket(port));
+        let sockets = [500, 4500].map(|port| self.link.bind(port));
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let initiate = ["--initiate", "--ike", "getvpn", "--timeout", "60"];
                 self.charon
                     .swanctl(&initiate)
                     .expect("swanctl --initiate succeeds");
-                self.assert_was_content();
+                self.assert_established();
                 let terminate = ["--terminate", "--ike", "getvpn", "--timeout", "60"];
                 self.charon
                     .swanctl(&terminate)
@@ -154,30 +162,35 @@ secrets {{
         })
     }
 
-    fn authenticates_our_member(&self) {
-        let mut config = initiator::Config::new(key(), Identification::group(1));
-        config.retransmission.repetitions = 4;
+    fn run_as_responder(&self) {
+        let mut config = initiator::Config::new(pre_shared_key(), Identification::group(1));
+        config.retransmission.max_retransmissions = 4;
         config.nat_traversal_port = Some(4500);
         config.certificate = self.certificate.clone();
         config.unix_time = unix_time();
-        config.key_server_identities = vec![Identification::fqdn(CHARON)];
-        let behind_nat = self.translated == Some(OURS);
-        let own = if behind_nat { INSIDE } else { OURS };
-        let [local, remote] = [own, THEIRS].map(|address| SocketAddr::new(address, 500));
+        config.key_server_identities = vec![Identification::fqdn(CHARON_FQDN)];
+        let behind_nat = self.nat_address == Some(OUR_ADDRESS);
+        let local_address = if behind_nat {
+            PRIVATE_ADDRESS
+        } else {
+            OUR_ADDRESS
+        };
+        let [local, remote] =
+            [local_address, PEER_ADDRESS].map(|address| SocketAddr::new(address, 500));
         let mut member = Initiator::new(config, local, remote, Instant::now(), &mut entropy::fill);
-        let sockets = [500, 4500].map(|port| self.cable.socket_at(own, port));
-        let refusal = run_until(&mut member, &sockets, |event| match event {
-            initiator::Event::Refused(refusal) => ControlFlow::Break(refusal),
+        let sockets = [500, 4500].map(|port| self.link.bind_to(local_address, port));
+        let rejection = run_until(&mut member, &sockets, |event| match event {
+            initiator::Event::Rejected(rejection) => ControlFlow::Break(rejection),
             other => ControlFlow::Continue(other),
         });
-        assert_eq!(refusal, INVALID_PAYLOAD_TYPE);
+        assert_eq!(rejection, INVALID_PAYLOAD_TYPE);
         assert_eq!(member.is_behind_nat(), behind_nat);
         assert_eq!(member.addresses().1.port() == 4500, behind_nat);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                self.assert_was_content();
-                let ended = self.charon.swanctl(&["--terminate", "--ike", "getvpn"]);
-                ended.expect("swanctl --terminate succeeds");
+                self.assert_established();
+                let terminated = self.charon.swanctl(&["--terminate", "--ike", "getvpn"]);
+                terminated.expect("swanctl --terminate succeeds");
             });
             run_until(&mut member, &sockets, |event| match event {
                 initiator::Event::Deleted => ControlFlow::Break(()),
@@ -190,37 +203,37 @@ secrets {{
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_in_main_mode() {
-    for translated in [None, Some(THEIRS)] {
-        let peer = Peer::start(false, translated);
-        let identity = peer.authenticates_to_our_key_server();
-        assert_eq!(identity, Identification::address(THEIRS));
+    for nat_address in [None, Some(PEER_ADDRESS)] {
+        let peer = CharonPeer::start(false, nat_address);
+        let identity = peer.run_as_initiator();
+        assert_eq!(identity, Identification::address(PEER_ADDRESS));
     }
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_certificate() {
-    for translated in [None, Some(THEIRS)] {
-        let peer = Peer::start(true, translated);
-        let identity = peer.authenticates_to_our_key_server();
-        assert_eq!(identity, Identification::fqdn(CHARON));
+    for nat_address in [None, Some(PEER_ADDRESS)] {
+        let peer = CharonPeer::start(true, nat_address);
+        let identity = peer.run_as_initiator();
+        assert_eq!(identity, Identification::fqdn(CHARON_FQDN));
     }
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_in_main_mode() {
-    for translated in [None, Some(OURS)] {
-        let peer = Peer::start(false, translated);
-        peer.authenticates_our_member();
+    for nat_address in [None, Some(OUR_ADDRESS)] {
+        let peer = CharonPeer::start(false, nat_address);
+        peer.run_as_responder();
     }
 }
 
 #[test]
 #[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_certificate() {
-    for translated in [None, Some(OURS)] {
-        let peer = Peer::start(true, translated);
-        peer.authenticates_our_member();
+    for nat_address in [None, Some(OUR_ADDRESS)] {
+        let peer = CharonPeer::start(true, nat_address);
+        peer.run_as_responder();
     }
 }

@@ -4,70 +4,73 @@
 use std::path::Path;
 use std::time::Duration;
 
-use e2e::load::credentials::Method;
-use e2e::load::servers::Terms;
+use e2e::load::credentials::MemberAuthMethod;
+use e2e::load::servers::GroupOptions;
 use e2e::load::{registrations, rekey};
 use gikev2::exchange::proposal::KeyExchangeChoice;
 
-const MEMBERS: usize = 50;
+const MEMBER_COUNT: usize = 50;
 
-fn plan(servers: usize, authentication: Method) -> registrations::Plan {
-    let programs = Path::new(env!("CARGO_BIN_EXE_getvpn-load")).parent();
+fn registration_plan(servers: usize, authentication: MemberAuthMethod) -> registrations::Plan {
+    let bin_dir = Path::new(env!("CARGO_BIN_EXE_getvpn-load")).parent();
     registrations::Plan {
-        members: MEMBERS,
+        members: MEMBER_COUNT,
         servers,
         authentication,
         key_exchange: KeyExchangeChoice::X25519MlKem768,
-        parallel: 20,
-        limit: Duration::from_secs(300),
-        programs: programs.expect("a directory").to_owned(),
-        idle: false,
+        concurrency: 20,
+        timeout: Duration::from_secs(300),
+        bin_dir: bin_dir.expect("a directory").to_owned(),
+        measure_idle: false,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_registers_once_and_acknowledges_every_rekey() {
     let plan = rekey::Plan {
-        registrations: plan(1, Method::PreSharedKey),
-        terms: Terms::default(),
+        registrations: registration_plan(1, MemberAuthMethod::PreSharedKey),
+        settings: GroupOptions::default(),
         rekeys: 3,
-        every: Duration::ZERO,
+        interval: Duration::ZERO,
     };
-    let mut seen = 0;
-    let report = rekey::run(&plan, |_, _| seen += 1)
+    let mut reported_rekeys = 0;
+    let report = rekey::run(&plan, |_, _| reported_rekeys += 1)
         .await
         .expect("the load test runs");
     let registered = &report.registrations;
-    assert!(registered.is_clean(), "{registered}");
-    assert_eq!(registered.registrations.times.len(), MEMBERS);
-    assert_eq!((seen, report.rekeys.len()), (3, 3));
+    assert!(registered.is_success(), "{registered}");
+    assert_eq!(registered.registrations.latencies.len(), MEMBER_COUNT);
+    assert_eq!((reported_rekeys, report.rekeys.len()), (3, 3));
     for rekey in &report.rekeys {
-        assert_eq!(rekey.addressed, MEMBERS, "{rekey}");
-        assert_eq!(rekey.members.times.len(), MEMBERS, "{rekey}");
+        assert_eq!(rekey.recipients, MEMBER_COUNT, "{rekey}");
+        assert_eq!(rekey.members.latencies.len(), MEMBER_COUNT, "{rekey}");
         assert_eq!(rekey.members.key_sets, 1, "{rekey}");
         assert_eq!(rekey.lost(), 0, "{rekey}");
     }
-    assert!(report.is_clean());
+    assert!(report.is_success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_certificates_register_at_three_key_servers_and_hold_the_same_keys() {
-    let report = registrations::run(&plan(3, Method::Certificate))
+    let report = registrations::run(&registration_plan(3, MemberAuthMethod::Certificate))
         .await
         .expect("the load test runs");
-    assert!(report.is_clean(), "{report}");
-    assert_eq!((report.servers, report.listed), (3, MEMBERS));
+    assert!(report.is_success(), "{report}");
+    assert_eq!((report.servers, report.listed), (3, MEMBER_COUNT));
 }
 
 // GET VPN row 32
 #[tokio::test(flavor = "multi_thread")]
-async fn a_storm_of_joins_loses_no_member_whether_by_pre_shared_key_or_by_certificate() {
-    const STORM: usize = 200;
-    for authentication in [Method::PreSharedKey, Method::Certificate] {
+async fn registration_storm_loses_no_member_with_psk_or_certificates() {
+    const STORM_MEMBER_COUNT: usize = 200;
+    for authentication in [
+        MemberAuthMethod::PreSharedKey,
+        MemberAuthMethod::Certificate,
+    ] {
         let storm = registrations::Plan {
-            members: STORM,
-            parallel: STORM,
-            ..plan(1, authentication)
+            members: STORM_MEMBER_COUNT,
+            concurrency: STORM_MEMBER_COUNT,
+            ..registration_plan(1, authentication)
         };
         let report = registrations::run(&storm)
             .await
@@ -75,8 +78,12 @@ async fn a_storm_of_joins_loses_no_member_whether_by_pre_shared_key_or_by_certif
         // Print the registration rate. `docs/benchmarks.md` lists the rates of both methods on an
         // idle machine.
         println!("{report}");
-        assert!(report.is_clean(), "{report}");
-        assert_eq!(report.registrations.times.len(), STORM, "{report}");
-        assert_eq!(report.listed, STORM, "{report}");
+        assert!(report.is_success(), "{report}");
+        assert_eq!(
+            report.registrations.latencies.len(),
+            STORM_MEMBER_COUNT,
+            "{report}"
+        );
+        assert_eq!(report.listed, STORM_MEMBER_COUNT, "{report}");
     }
 }

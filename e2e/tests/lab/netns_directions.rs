@@ -6,17 +6,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use e2e::rig::Rig;
-use e2e::rig::resources::{encrypt_everything, text_of, with_members};
-use e2e::wire::Seen;
+use e2e::rig::resources::{encrypt_everything, read_example, with_members};
+use e2e::wire::CapturedPacket;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// IP protocol number of ICMP.
 const ICMP: u8 = 1;
 
 /// Returns the quickstart resources with a `ReceiveOnly` group, whose members accept ESP but send
 /// plaintext.
-fn receive_only() -> String {
-    text_of("quickstart.yaml").replacen(
+fn receive_only_resources() -> String {
+    read_example("quickstart.yaml").replacen(
         "  groupID: 1234\n",
         "  groupID: 1234\n  direction: ReceiveOnly\n",
         1,
@@ -29,20 +29,20 @@ fn address(rig: &Rig, name: &str) -> IpAddr {
 
 /// Returns whether any ESP packet, and whether any plaintext ICMP packet, went from one member to
 /// another.
-fn ways(rig: &Rig, seen: &[Seen], from: &str, to: &str) -> (bool, bool) {
+fn packet_kinds(rig: &Rig, packets: &[CapturedPacket], from: &str, to: &str) -> (bool, bool) {
     let (from, to) = (address(rig, from), address(rig, to));
-    let between = || seen.iter().filter(|packet| packet.is_between(from, to));
+    let between = || packets.iter().filter(|packet| packet.is_between(from, to));
     (
         between().any(|packet| packet.esp),
         between().any(|packet| packet.protocol == ICMP),
     )
 }
 
-const ESP: (bool, bool) = (true, false);
-const CLEAR: (bool, bool) = (false, true);
+const ESP_ONLY: (bool, bool) = (true, false);
+const PLAINTEXT_ONLY: (bool, bool) = (false, true);
 
 fn sends_encrypted(rig: &Rig, name: &str) -> bool {
-    let status = rig.member(name).expect("status");
+    let status = rig.member_status(name).expect("status");
     let group = &status["groups"][0];
     assert_eq!(group["registered"], true, "{name}");
     group["sendsEncrypted"].as_bool().expect("a direction")
@@ -51,21 +51,21 @@ fn sends_encrypted(rig: &Rig, name: &str) -> bool {
 // GET VPN rows 181, 188, 189
 #[test]
 #[ignore = "needs root"]
-fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
+fn receive_only_group_sends_plaintext_and_accepts_esp() {
     let text = with_members(
-        &receive_only(),
+        &receive_only_resources(),
         &[
             ("first", 2, ""),
             ("early", 1, "  direction: InboundOptional\n"),
         ],
     );
-    let rig = Rig::up_text(&text, "receiveonly", None).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "receiveonly", None).expect("lab");
     let names: Vec<String> = rig.members().into_iter().map(|node| node.name).collect();
-    let [one, other, early] = names.as_slice() else {
+    let [first, second, early] = names.as_slice() else {
         panic!("three members: {names:?}");
     };
-    let opened = |name: &str| -> u64 {
-        let status = rig.member(name).expect("status");
+    let decrypted_count = |name: &str| -> u64 {
+        let status = rig.member_status(name).expect("status");
         let keys = status["groups"][0]["trafficKeys"].as_array().cloned();
         let keys = keys.unwrap_or_default();
         let received = keys
@@ -73,25 +73,25 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
             .filter_map(|key| key["receivedPackets"].as_u64());
         received.sum()
     };
-    for passive in [one, other] {
+    for passive in [first, second] {
         assert!(
             !sends_encrypted(&rig, passive),
             "the member must inherit ReceiveOnly"
         );
-        assert_eq!(opened(passive), 0, "no ESP packet was sent yet");
+        assert_eq!(decrypted_count(passive), 0, "no ESP packet was sent yet");
     }
     let recording = rig.record().expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
-    let seen = recording.finish().expect("capture");
-    assert_eq!(ways(&rig, &seen, one, other), CLEAR);
-    assert_eq!(ways(&rig, &seen, other, one), CLEAR);
+    let packets = recording.finish().expect("capture");
+    assert_eq!(packet_kinds(&rig, &packets, first, second), PLAINTEXT_ONLY);
+    assert_eq!(packet_kinds(&rig, &packets, second, first), PLAINTEXT_ONLY);
     // One member already encrypts. Its pings succeeded, so the passive members can decrypt them.
-    for passive in [one, other] {
-        assert_eq!(ways(&rig, &seen, early, passive), ESP);
-        assert_eq!(ways(&rig, &seen, passive, early), CLEAR);
+    for passive in [first, second] {
+        assert_eq!(packet_kinds(&rig, &packets, early, passive), ESP_ONLY);
+        assert_eq!(packet_kinds(&rig, &packets, passive, early), PLAINTEXT_ONLY);
         // The packet counters lag slightly behind delivery, so poll.
-        Rig::wait_for("decrypted packets to be counted", LIMIT, || {
-            Ok((opened(passive) > 0).then_some(()))
+        Rig::wait_for("decrypted packets to be counted", TIMEOUT, || {
+            Ok((decrypted_count(passive) > 0).then_some(()))
         })
         .expect("the status shows decrypted packets");
     }
@@ -100,53 +100,65 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
 // GET VPN row 190
 #[test]
 #[ignore = "needs root"]
-fn members_added_as_passive_to_a_group_that_only_receives_make_it_passive_altogether() {
+fn receive_only_group_with_inbound_only_members_sends_no_esp() {
     let text = with_members(
-        &receive_only(),
+        &receive_only_resources(),
         &[("first", 2, ""), ("rest", 2, "  direction: InboundOnly\n")],
     );
-    let rig = Rig::up_text(&text, "allpassive", None).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "allpassive", None).expect("lab");
     let recording = rig.record().expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (12, 12));
-    let seen = recording.finish().expect("capture");
+    let packets = recording.finish().expect("capture");
     let members = rig.members();
     assert_eq!(members.len(), 4);
     for node in &members {
         assert!(!sends_encrypted(&rig, &node.name), "{}", node.name);
     }
-    assert!(seen.iter().all(|packet| !packet.esp));
+    assert!(packets.iter().all(|packet| !packet.esp));
 }
 
 // GET VPN rows 182, 183, 185-187, 191
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_only_accepts_and_one_that_may_accept_clear_understand_each_other() {
+fn inbound_only_and_inbound_optional_members_interoperate() {
     let text = with_members(
-        &text_of("quickstart.yaml"),
+        &read_example("quickstart.yaml"),
         &[
             ("only", 2, "  direction: InboundOnly\n"),
             ("optional", 1, "  direction: InboundOptional\n"),
         ],
     );
-    let rig = Rig::up_text(&text, "directions", None).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "directions", None).expect("lab");
     let names: Vec<String> = rig.members().into_iter().map(|node| node.name).collect();
-    let [only, another, optional] = names.as_slice() else {
+    let [inbound_only, other_inbound_only, optional] = names.as_slice() else {
         panic!("three members: {names:?}");
     };
-    assert!(!sends_encrypted(&rig, only));
+    assert!(!sends_encrypted(&rig, inbound_only));
     assert!(sends_encrypted(&rig, optional));
     let recording = rig.record().expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
-    let seen = recording.finish().expect("capture");
-    assert_eq!(ways(&rig, &seen, optional, only), ESP);
-    assert_eq!(ways(&rig, &seen, only, optional), CLEAR);
-    assert_eq!(ways(&rig, &seen, only, another), CLEAR);
-    assert_eq!(ways(&rig, &seen, another, only), CLEAR);
+    let packets = recording.finish().expect("capture");
+    assert_eq!(
+        packet_kinds(&rig, &packets, optional, inbound_only),
+        ESP_ONLY
+    );
+    assert_eq!(
+        packet_kinds(&rig, &packets, inbound_only, optional),
+        PLAINTEXT_ONLY
+    );
+    assert_eq!(
+        packet_kinds(&rig, &packets, inbound_only, other_inbound_only),
+        PLAINTEXT_ONLY
+    );
+    assert_eq!(
+        packet_kinds(&rig, &packets, other_inbound_only, inbound_only),
+        PLAINTEXT_ONLY
+    );
 }
 
 /// Returns the total number of packets that a member has sent with its traffic keys.
-fn sent_with_keys(rig: &Rig, name: &str) -> u64 {
-    let status = rig.member(name).expect("status");
+fn encrypted_packet_count(rig: &Rig, name: &str) -> u64 {
+    let status = rig.member_status(name).expect("status");
     let keys = status["groups"][0]["trafficKeys"].as_array().cloned();
     let sent = keys.unwrap_or_default();
     let sent = sent.iter().filter_map(|key| key["sentPackets"].as_u64());
@@ -156,10 +168,10 @@ fn sent_with_keys(rig: &Rig, name: &str) -> u64 {
 // GET VPN rows 102, 104, 106, 112
 #[test]
 #[ignore = "needs root"]
-fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
+fn local_bypass_takes_precedence_over_group_rule() {
     let bypass = "  bypass: [{ name: icmp, protocol: ICMP, destination: 10.1.0.0/16 }]\n";
     let text = with_members(&encrypt_everything(), &[("branch", 2, bypass)]);
-    let rig = Rig::up_text(&text, "bypass", None).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "bypass", None).expect("lab");
     // Add a counter that stands in for another security tool on the same interface, hooked in after
     // getvpn.
     rig.run(
@@ -171,25 +183,25 @@ fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
     )
     .expect("rules");
     let recording = rig.record().expect("capture");
-    let before = sent_with_keys(&rig, "m-1");
+    let before = encrypted_packet_count(&rig, "m-1");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     assert_eq!(
-        sent_with_keys(&rig, "m-1"),
+        encrypted_packet_count(&rig, "m-1"),
         before,
         "bypassed pings must not be encrypted"
     );
-    let traffic = rig.traffic("m-1", "m-2", 200).expect("traffic");
-    Rig::wait_for("traffic", LIMIT, || {
+    let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || {
         Ok((traffic.received() > 50).then_some(()))
     })
     .expect("traffic");
     assert_eq!(traffic.stop().expect("traffic").lost(), 0);
-    assert!(sent_with_keys(&rig, "m-1") >= before + 50);
-    let seen = recording.finish().expect("capture");
-    let (one, other) = (address(&rig, "m-1"), address(&rig, "m-2"));
-    let kinds: BTreeSet<(u8, bool)> = seen
+    assert!(encrypted_packet_count(&rig, "m-1") >= before + 50);
+    let packets = recording.finish().expect("capture");
+    let (first, second) = (address(&rig, "m-1"), address(&rig, "m-2"));
+    let kinds: BTreeSet<(u8, bool)> = packets
         .iter()
-        .filter(|packet| packet.is_between(one, other))
+        .filter(|packet| packet.is_between(first, second))
         .map(|packet| (packet.protocol, packet.esp))
         .collect();
     assert_eq!(

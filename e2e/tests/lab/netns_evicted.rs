@@ -4,32 +4,32 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 
 use crds::key_server_config::KeyServerConfig;
-use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example};
+use e2e::rig::resources::read_example;
+use e2e::rig::{Rig, example_path};
 
-use super::support::binaries::{program, run};
-use super::support::eviction::{LIMIT, assert_cut_off};
+use super::support::binaries::{binary_path, run};
+use super::support::eviction::{TIMEOUT, assert_cut_off};
 
 #[test]
 #[ignore = "needs root"]
 fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
-    let rig = Rig::up(&example("quickstart.yaml"), "evicted", Some(2)).expect("lab");
+    let rig = Rig::up(&example_path("quickstart.yaml"), "evicted", Some(2)).expect("lab");
     let node = rig.lab.node("m-1").expect("node").clone();
-    let program = node.program.display().to_string();
-    let status = rig.member("m-1").expect("status");
+    let binary = node.program.display().to_string();
+    let status = rig.member_status("m-1").expect("status");
     assert_eq!(status["ready"], true);
 
     rig.evict("m-1").expect("evicted");
-    let status = Rig::wait_for("the evicted member to report the eviction", LIMIT, || {
-        let status = rig.member("m-1")?;
-        let refused = status["groups"][0]["reason"] == "NotAuthorized";
-        Ok((refused && status["ready"] == false).then_some(status))
+    let status = Rig::wait_for("the evicted member to report the eviction", TIMEOUT, || {
+        let status = rig.member_status("m-1")?;
+        let rejected = status["groups"][0]["reason"] == "NotAuthorized";
+        Ok((rejected && status["ready"] == false).then_some(status))
     })
     .expect("not ready");
     let group = &status["groups"][0];
     assert_eq!(group["registered"], false);
-    let why = status["notReady"].as_str().unwrap_or_default();
-    assert!(why.contains("excluded from group"), "{status}");
+    let reason = status["notReady"].as_str().unwrap_or_default();
+    assert!(reason.contains("excluded from group"), "{status}");
     let keys = group["trafficKeys"].as_array().map_or(0, Vec::len);
     assert!(
         keys > 0,
@@ -40,17 +40,17 @@ fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
         .control_socket
         .expect("the member has a control socket");
     let socket = socket.display().to_string();
-    let asked = rig.run("m-1", &[&program, "probe", "ready", "--socket", &socket]);
-    let refusal = asked.expect_err("the probe fails").to_string();
-    assert!(refusal.contains("excluded from group"), "{refusal}");
-    assert_eq!(rig.member("m-2").expect("status")["ready"], true);
+    let probe_result = rig.run("m-1", &[&binary, "probe", "ready", "--socket", &socket]);
+    let error = probe_result.expect_err("the probe fails").to_string();
+    assert!(error.contains("excluded from group"), "{error}");
+    assert_eq!(rig.member_status("m-2").expect("status")["ready"], true);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_server_on_all_addresses_evicts_and_the_command_reports_who_confirmed() {
-    let alone = text_of("quickstart.yaml").replace("replicas: 3", "replicas: 1");
-    let mut rig = Rig::up_text(&alone, "wildcard", Some(3)).expect("lab");
+fn key_server_on_wildcard_address_evicts_and_cli_reports_confirmations() {
+    let single_server = read_example("quickstart.yaml").replace("replicas: 3", "replicas: 1");
+    let mut rig = Rig::up_from_yaml(&single_server, "wildcard", Some(3)).expect("lab");
     let path = rig.lab.node("ks-0").expect("node").configuration.clone();
     let text = std::fs::read_to_string(&path).expect("configuration");
     let mut config: KeyServerConfig = serde_saphyr::from_str(&text).expect("valid");
@@ -58,11 +58,11 @@ fn a_key_server_on_all_addresses_evicts_and_the_command_reports_who_confirmed() 
     std::fs::write(&path, serde_saphyr::to_string(&config).expect("YAML")).expect("written");
     rig.kill("ks-0").expect("killed");
     rig.heal("ks-0").expect("serving");
-    let command = |words: &[&str]| {
-        let mut command = Command::new(program("kubectl-getvpn"));
-        run(command.arg("lab").args(words).args(["--name", "wildcard"]))
+    let command = |args: &[&str]| {
+        let mut command = Command::new(binary_path("kubectl-getvpn"));
+        run(command.arg("lab").args(args).args(["--name", "wildcard"]))
     };
-    Rig::wait_for("all members to register again", LIMIT, || {
+    Rig::wait_for("all members to register again", TIMEOUT, || {
         Ok((rig.registrations()? >= 6).then_some(()))
     })
     .expect("registered");

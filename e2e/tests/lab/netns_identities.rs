@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example};
+use e2e::rig::resources::read_example;
+use e2e::rig::{Rig, example_path};
 use testbed::state::Node;
 
-use crate::support::pki::{Authority, Kind};
+use crate::support::pki::{KeyType, TestCa};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 // GET VPN rows 45, 221
 #[test]
 #[ignore = "needs root"]
-fn members_that_name_themselves_by_subject_join_and_are_listed_by_it() {
-    let text = text_of("certificates.yaml").replacen(
+fn members_join_and_are_listed_by_distinguished_name() {
+    let text = read_example("certificates.yaml").replacen(
         "  identity: Hostname\n",
         "  identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: [\"CN=m-*,O=getvpn lab\"] }\n",
         1,
     );
-    let rig = Rig::up_text(&text, "subjects", Some(2)).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "subjects", Some(2)).expect("lab");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     // The queried key server may lag behind the key server that handled a registration, so poll.
-    let rows = Rig::wait_for("both members to be listed", LIMIT, || {
+    let rows = Rig::wait_for("both members to be listed", TIMEOUT, || {
         let rows = rig.member_rows()?;
         Ok((rows.len() == 2).then_some(rows))
     })
@@ -38,33 +38,33 @@ fn members_that_name_themselves_by_subject_join_and_are_listed_by_it() {
 /// which use a different authentication method. Then restores the member.
 ///
 /// Each group is given as `(name, group ID)`.
-fn asks_the_others_in_vain(rig: &mut Rig, own: (&str, &str), other: (&str, &str)) {
+fn assert_rejected_by_other_group(rig: &mut Rig, own: (&str, &str), other: (&str, &str)) {
     let key_servers = |group: &str| -> Vec<String> {
         let all = rig.lab.key_servers();
         all.filter(|node| node.groups.iter().any(|name| name == group))
             .map(|node| node.addresses.ipv4.to_string())
             .collect()
     };
-    let (theirs, others) = (key_servers(own.0), key_servers(other.0));
+    let (own_servers, other_servers) = (key_servers(own.0), key_servers(other.0));
     let node = rig
         .members()
         .into_iter()
         .find(|node| node.groups == [own.0])
         .expect("a member");
-    let right = std::fs::read_to_string(&node.configuration).expect("configuration");
-    let mut wrong = right.replace(own.1, other.1);
-    for (own, other) in theirs.iter().zip(&others) {
-        wrong = wrong.replace(&format!("{own}:"), &format!("{other}:"));
+    let original = std::fs::read_to_string(&node.configuration).expect("configuration");
+    let mut modified = original.replace(own.1, other.1);
+    for (own, other) in own_servers.iter().zip(&other_servers) {
+        modified = modified.replace(&format!("{own}:"), &format!("{other}:"));
     }
-    assert_ne!(wrong, right);
-    std::fs::write(&node.configuration, wrong).expect("written");
+    assert_ne!(modified, original);
+    std::fs::write(&node.configuration, modified).expect("written");
     rig.kill(&node.name).expect("kill");
     rig.start_until(&node.name, "the rejection", |status| {
         let group = &status["groups"][0];
         group["reason"] == "AuthenticationFailed" && group["registered"] == false
     })
     .expect("refused");
-    std::fs::write(&node.configuration, right).expect("written");
+    std::fs::write(&node.configuration, original).expect("written");
     rig.kill(&node.name).expect("kill");
     rig.heal(&node.name)
         .expect("its own key servers register it");
@@ -73,39 +73,40 @@ fn asks_the_others_in_vain(rig: &mut Rig, own: (&str, &str), other: (&str, &str)
 // GET VPN row 22
 #[test]
 #[ignore = "needs root"]
-fn a_group_by_pre_shared_key_and_one_by_certificate_admit_by_their_own_method_only() {
+fn psk_and_certificate_groups_accept_only_their_own_method() {
     let text = format!(
         "{}---\n{}",
-        text_of("quickstart.yaml"),
-        text_of("certificates.yaml")
+        read_example("quickstart.yaml"),
+        read_example("certificates.yaml")
     );
-    let mut rig = Rig::up_text(&text, "methods", Some(2)).expect("both groups' members joined");
+    let mut rig =
+        Rig::up_from_yaml(&text, "methods", Some(2)).expect("both groups' members joined");
     let (by_key, by_certificate) = (("branch", "1234"), ("campus", "3001"));
-    asks_the_others_in_vain(&mut rig, by_key, by_certificate);
-    asks_the_others_in_vain(&mut rig, by_certificate, by_key);
+    assert_rejected_by_other_group(&mut rig, by_key, by_certificate);
+    assert_rejected_by_other_group(&mut rig, by_certificate, by_key);
 }
 
 /// Replaces the certificate of `node` with a new certificate that expires after `seconds`.
-fn renew(node: &Node, authority: &Authority, seconds: u64) {
-    let folder = node.configuration.parent().expect("a directory");
+fn renew_certificate(node: &Node, ca: &TestCa, seconds: u64) {
+    let directory = node.configuration.parent().expect("a directory");
     let name = node.identity.trim_start_matches("FQDN:");
-    let issued = authority.issue_for(name, Kind::EcdsaP256, Duration::from_secs(seconds));
-    std::fs::write(folder.join("ike.key"), issued.key_pem()).expect("written");
-    std::fs::write(folder.join("ike.pem"), issued.pem()).expect("written");
+    let issued = ca.issue_with_lifetime(name, KeyType::EcdsaP256, Duration::from_secs(seconds));
+    std::fs::write(directory.join("ike.key"), issued.key_pem()).expect("written");
+    std::fs::write(directory.join("ike.pem"), issued.pem()).expect("written");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_membership_ends_with_the_certificate_and_goes_on_with_the_next() {
-    let rig = Rig::up(&example("certificates.yaml"), "ends", Some(3)).expect("lab");
-    let authority = Authority::new();
+fn membership_ends_on_certificate_expiry_and_resumes_on_renewal() {
+    let rig = Rig::up(&example_path("certificates.yaml"), "ends", Some(3)).expect("lab");
+    let ca = TestCa::new();
     for node in &rig.lab.nodes {
-        let folder = node.configuration.parent().expect("a directory");
-        let trust = folder.join("ike-ca.pem");
-        let own = std::fs::read_to_string(&trust).expect("the CA bundle");
-        std::fs::write(&trust, format!("{own}{}", authority.pem())).expect("written");
+        let directory = node.configuration.parent().expect("a directory");
+        let trust = directory.join("ike-ca.pem");
+        let ca_bundle = std::fs::read_to_string(&trust).expect("the CA bundle");
+        std::fs::write(&trust, format!("{ca_bundle}{}", ca.pem())).expect("written");
     }
-    let id = |name: &str| -> String {
+    let registration_id = |name: &str| -> String {
         let rows = rig.member_rows().expect("rows");
         let prefix = format!("FQDN:{name}.");
         let mut rows = rows.into_iter();
@@ -113,29 +114,29 @@ fn a_membership_ends_with_the_certificate_and_goes_on_with_the_next() {
             .map(|row| row.registration_id)
             .unwrap_or_default()
     };
-    let renewed = |name: &str, seconds: u64| {
-        let before = id(name);
-        renew(rig.lab.node(name).expect("a node"), &authority, seconds);
-        Rig::wait_for("another registration", LIMIT, || {
-            let now = id(name);
+    let renew_and_wait = |name: &str, seconds: u64| {
+        let before = registration_id(name);
+        renew_certificate(rig.lab.node(name).expect("a node"), &ca, seconds);
+        Rig::wait_for("another registration", TIMEOUT, || {
+            let now = registration_id(name);
             Ok((!now.is_empty() && now != before).then_some(()))
         })
         .expect("the member registers with the new certificate");
     };
-    renewed("m-1", 20);
-    renewed("m-2", 20);
-    renewed("m-2", 3_600);
+    renew_and_wait("m-1", 20);
+    renew_and_wait("m-2", 20);
+    renew_and_wait("m-2", 3_600);
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
-    let out = Rig::wait_for("the certificate to expire", LIMIT, || {
-        let status = rig.member("m-1")?;
+    let expired = Rig::wait_for("the certificate to expire", TIMEOUT, || {
+        let status = rig.member_status("m-1")?;
         Ok((status["ready"] == false).then_some(status))
     });
-    let group = &out.expect("m-1 is no longer ready")["groups"][0];
+    let group = &expired.expect("m-1 is no longer ready")["groups"][0];
     assert_eq!(group["registered"], false, "{group}");
-    assert_eq!(rig.member("m-2").expect("status")["ready"], true);
+    assert_eq!(rig.member_status("m-2").expect("status")["ready"], true);
     assert_eq!(rig.member_rows().expect("rows").len(), 2);
-    renewed("m-1", 3_600);
-    Rig::wait_for("all members to reach each other", LIMIT, || {
+    renew_and_wait("m-1", 3_600);
+    Rig::wait_for("all members to reach each other", TIMEOUT, || {
         Ok((rig.ping_all()? == (6, 6)).then_some(()))
     })
     .expect("m-1 rejoins");

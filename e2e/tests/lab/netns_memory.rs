@@ -4,20 +4,20 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
-use gikev2::initiator::{Config, Event, Initiator, Purpose, RegistrationParameters};
+use gikev2::initiator::{Config, Event, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::wire::{IdType, Identification};
 use runtime::{clock, entropy};
 use testbed::namespace;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches the group's traffic keys by registering with the credentials of `member`, whose process
 /// must not be running.
-fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
+fn fetch_traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
     let node = rig.lab.node(member).expect("node");
     let key = std::fs::read_to_string(node.configuration.with_file_name("psk.key"));
     let key = hex::decode(key.expect("a key").trim()).expect("hexadecimal");
@@ -25,18 +25,18 @@ fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
         group: Identification::group(rig.lab.groups[0].policy.group_id),
         capabilities: Vec::new(),
         sender_ids: Some(1),
-        acknowledges: false,
+        supports_rekey_acks: false,
         used_traffic_keys: Vec::new(),
     };
     let config = Config::new(
         Identification::fqdn(node.identity.trim_start_matches("FQDN:")),
         Credentials::PreSharedKey(Secret::new(key)),
         vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
-        Purpose::Registration(parameters),
+        IkeSaPurpose::Registration(parameters),
     );
     let bind = || Ok(UdpSocket::bind((node.addresses.ipv4, 848)).expect("bound"));
-    let socket = namespace::inside(&node.namespace, bind).expect("a namespace");
-    socket.set_read_timeout(Some(LIMIT)).expect("a timeout");
+    let socket = namespace::run_in(&node.namespace, bind).expect("a namespace");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let local = socket.local_addr().expect("bound");
     let server = SocketAddr::from((rig.lab.node("ks-0").expect("node").addresses.ipv4, 848));
     let mut initiator = Initiator::new(config, local, server, clock::now(), &mut entropy::fill);
@@ -72,7 +72,7 @@ fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
 #[test]
 #[ignore = "needs root"]
 fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
-    let rig = Rig::up(&example("quickstart.yaml"), "memory", Some(3)).expect("lab");
+    let rig = Rig::up(&example_path("quickstart.yaml"), "memory", Some(3)).expect("lab");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let process = rig.lab.node("m-1").expect("node").process;
     let pid = process
@@ -84,7 +84,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
     // The first round checks keys received at registration. The second round checks keys received
     // in a rekey.
     for _ in 0..2 {
-        let keys = traffic_keys(&rig, "m-3");
+        let keys = fetch_traffic_keys(&rig, "m-3");
         // Search for each 16-byte half. An AES key schedule starts with the key, but the halves may
         // not be adjacent.
         let halves = || keys.iter().flat_map(|key| key.as_bytes()[..32].chunks(16));
@@ -93,8 +93,8 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
                 .map(|half| processes::copies_in_memory(pid, half).expect("memory"))
                 .sum()
         };
-        let traffic = rig.traffic("m-1", "m-2", 200).expect("traffic");
-        let back = rig.traffic("m-2", "m-1", 200).expect("traffic");
+        let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
+        let back = rig.start_traffic("m-2", "m-1", 200).expect("traffic");
         assert!(copies() >= halves().count());
         assert!(
             traffic.stop().expect("traffic").received > 0
@@ -105,7 +105,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
             ..RekeyRequest::default()
         };
         rig.rekey(&replace).expect("committed");
-        Rig::wait_for("the keys to be erased", LIMIT, || match copies() {
+        Rig::wait_for("the keys to be erased", TIMEOUT, || match copies() {
             0 => Ok(Some(())),
             left => anyhow::bail!("{left} copies are left"),
         })

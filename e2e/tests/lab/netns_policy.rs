@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use crds::policy::{GroupPolicy, SecurityAssociationPolicy};
 use e2e::rig::Rig;
-use e2e::rig::resources::{text_of, with_members};
+use e2e::rig::resources::{read_example, with_members};
 use testbed::admin::Admin;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ICMP: u8 = 1;
 const UDP: u8 = 17;
-const RATE: u32 = 1_000;
+const PACKETS_PER_SECOND: u32 = 1_000;
 
 /// Returns the quickstart resources with a rule that encrypts only ICMP.
-fn pings_only() -> String {
-    text_of("quickstart.yaml").replacen(
+fn icmp_only_resources() -> String {
+    read_example("quickstart.yaml").replacen(
         "action: Permit\n",
         "action: Permit\n      protocol: ICMP\n",
         1,
@@ -23,7 +23,7 @@ fn pings_only() -> String {
 
 /// Returns a copy of the policy's first SA that matches UDP, optionally restricted to one
 /// destination port.
-fn datagrams(
+fn udp_association(
     policy: &GroupPolicy,
     name: &str,
     order: u16,
@@ -37,11 +37,11 @@ fn datagrams(
     association
 }
 
-fn put(rig: &Rig, policy: &GroupPolicy) {
+fn put_policy(rig: &Rig, policy: &GroupPolicy) {
     let admin = Admin::new(rig.lab.lab_name()).expect("credentials");
     // Retry, because an election can leave the outcome unknown. Putting the same policy again has
     // no effect.
-    Rig::wait_for("the policy to be accepted", LIMIT, || {
+    Rig::wait_for("the policy to be accepted", TIMEOUT, || {
         let accepted = admin.group_call(&rig.lab, &policy.name, async |client| {
             client.put_group(policy).await
         })?;
@@ -52,8 +52,8 @@ fn put(rig: &Rig, policy: &GroupPolicy) {
 
 /// Returns the actions of the group's rules in a member's access list, in order. Skips the member's
 /// local bypass entries, whose action is `clear`.
-fn actions(rig: &Rig, member: &str) -> Vec<String> {
-    let status = rig.member(member).expect("status");
+fn group_actions(rig: &Rig, member: &str) -> Vec<String> {
+    let status = rig.member_status(member).expect("status");
     let list = status["accessList"].as_array().cloned().unwrap_or_default();
     list.iter()
         .map(|entry| entry["action"].as_str().unwrap_or_default().to_owned())
@@ -62,11 +62,11 @@ fn actions(rig: &Rig, member: &str) -> Vec<String> {
 }
 
 /// Waits until the access lists of both members have the `expected` actions.
-fn settle(rig: &Rig, wanted: &[&str]) {
+fn wait_for_actions(rig: &Rig, expected: &[&str]) {
     for member in ["m-1", "m-2"] {
-        let what = format!("{member} to apply the new access list");
-        Rig::wait_for(&what, LIMIT, || {
-            Ok((actions(rig, member) == wanted).then_some(()))
+        let description = format!("{member} to apply the new access list");
+        Rig::wait_for(&description, TIMEOUT, || {
+            Ok((group_actions(rig, member) == expected).then_some(()))
         })
         .expect("the access list is active");
     }
@@ -74,58 +74,63 @@ fn settle(rig: &Rig, wanted: &[&str]) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_flow_goes_from_clear_to_encrypted_to_another_key_and_back_without_loss() {
-    let text = with_members(&pings_only(), &[("branch", 2, "")]);
-    let rig = Rig::up_text(&text, "policy", None).expect("lab");
+fn flow_moves_from_plaintext_through_two_sas_and_back_without_loss() {
+    let text = with_members(&icmp_only_resources(), &[("branch", 2, "")]);
+    let rig = Rig::up_from_yaml(&text, "policy", None).expect("lab");
     let registrations = rig.registrations().expect("status");
     let first = rig.lab.groups[0].policy.clone();
     assert_eq!(first.security_associations[0].rules[0].protocol, Some(ICMP));
-    settle(&rig, &["encrypt"]);
+    wait_for_actions(&rig, &["encrypt"]);
 
     let recording = rig.record().expect("capture");
-    let traffic = rig.traffic("m-1", "m-2", RATE).expect("traffic");
-    let pass = |count: u64| {
+    let traffic = rig
+        .start_traffic("m-1", "m-2", PACKETS_PER_SECOND)
+        .expect("traffic");
+    let wait_for_packets = |count: u64| {
         let until = traffic.received() + count;
-        Rig::wait_for("traffic", LIMIT, || {
+        Rig::wait_for("traffic", TIMEOUT, || {
             Ok((traffic.received() >= until).then_some(()))
         })
         .expect("traffic");
     };
-    pass(100);
+    wait_for_packets(100);
     let mut second = first.clone();
-    let all = datagrams(&first, "datagrams", 50, None);
+    let all = udp_association(&first, "datagrams", 50, None);
     second.security_associations.insert(0, all);
-    put(&rig, &second);
-    settle(&rig, &["encrypt", "encrypt"]);
-    pass(100);
+    put_policy(&rig, &second);
+    wait_for_actions(&rig, &["encrypt", "encrypt"]);
+    wait_for_packets(100);
     let mut third = second.clone();
-    let one_port = datagrams(&first, "one-port", 10, Some(20_000));
+    let one_port = udp_association(&first, "one-port", 10, Some(20_000));
     third.security_associations.insert(0, one_port);
-    put(&rig, &third);
-    settle(&rig, &["encrypt", "encrypt", "encrypt"]);
-    pass(100);
-    put(&rig, &first);
-    settle(&rig, &["encrypt"]);
+    put_policy(&rig, &third);
+    wait_for_actions(&rig, &["encrypt", "encrypt", "encrypt"]);
+    wait_for_packets(100);
+    put_policy(&rig, &first);
+    wait_for_actions(&rig, &["encrypt"]);
     // Packets already queued in the data path are still encrypted and may leave after the first
     // plaintext packets, so keep sending.
-    pass(RATE.into());
+    wait_for_packets(PACKETS_PER_SECOND.into());
 
     let report = traffic.stop().expect("traffic");
-    let seen = recording.finish().expect("capture");
+    let packets = recording.finish().expect("capture");
     for name in ["m-1", "m-2"] {
-        let state = rig.member(name).expect("status");
+        let state = rig.member_status(name).expect("status");
         println!("{name}: {} {}", state["drops"], state["guard"]["drops"]);
     }
     assert_eq!(report.lost(), 0, "{report:?}");
     assert_eq!(rig.registrations().expect("status"), registrations);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4.into();
-    let (one, other) = (address("m-1"), address("m-2"));
-    let ways: Vec<bool> = seen
+    let (source, destination) = (address("m-1"), address("m-2"));
+    let esp_flags: Vec<bool> = packets
         .iter()
-        .filter(|packet| packet.is_between(one, other))
+        .filter(|packet| packet.is_between(source, destination))
         .map(|packet| packet.esp)
         .collect();
-    let encrypted = ways.iter().filter(|esp| **esp).count();
-    assert!(encrypted >= 200, "{encrypted} of {}", ways.len());
-    assert_eq!((ways.first(), ways.last()), (Some(&false), Some(&false)));
+    let encrypted = esp_flags.iter().filter(|esp| **esp).count();
+    assert!(encrypted >= 200, "{encrypted} of {}", esp_flags.len());
+    assert_eq!(
+        (esp_flags.first(), esp_flags.last()),
+        (Some(&false), Some(&false))
+    );
 }

@@ -4,15 +4,15 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use tempfile::TempDir;
 use testbed::admin::Admin;
 
-use super::support::eviction::{LIMIT, assert_cut_off};
+use super::support::eviction::{TIMEOUT, assert_cut_off};
 
 const KEY_SERVERS: [&str; 3] = ["ks-0", "ks-1", "ks-2"];
 
-fn volume(rig: &Rig, key_server: &str) -> PathBuf {
+fn volume_path(rig: &Rig, key_server: &str) -> PathBuf {
     let node = rig.lab.node(key_server).expect("node");
     node.configuration.with_file_name("data")
 }
@@ -23,7 +23,7 @@ fn snapshot(rig: &mut Rig, key_servers: &[&str]) -> TempDir {
     let snapshots = tempfile::tempdir().expect("directory");
     for name in key_servers {
         rig.kill(name).expect("killed");
-        copy(volume(rig, name), snapshots.path().join(name));
+        copy_dir(volume_path(rig, name), snapshots.path().join(name));
         rig.heal(name).expect("serving");
     }
     snapshots
@@ -33,13 +33,13 @@ fn snapshot(rig: &mut Rig, key_servers: &[&str]) -> TempDir {
 fn restore(rig: &mut Rig, snapshots: &TempDir, key_servers: &[&str]) {
     for name in key_servers {
         rig.kill(name).expect("killed");
-        std::fs::remove_dir_all(volume(rig, name)).expect("removed");
-        copy(snapshots.path().join(name), volume(rig, name));
+        std::fs::remove_dir_all(volume_path(rig, name)).expect("removed");
+        copy_dir(snapshots.path().join(name), volume_path(rig, name));
     }
-    start(rig, key_servers);
+    start_key_servers(rig, key_servers);
 }
 
-fn start(rig: &mut Rig, key_servers: &[&str]) {
+fn start_key_servers(rig: &mut Rig, key_servers: &[&str]) {
     for name in key_servers {
         rig.start(name).expect("started");
     }
@@ -48,12 +48,12 @@ fn start(rig: &mut Rig, key_servers: &[&str]) {
     }
 }
 
-fn copy(from: PathBuf, to: PathBuf) {
+fn copy_dir(from: PathBuf, to: PathBuf) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
     assert!(copied.expect("cp").success());
 }
 
-fn restart(rig: &mut Rig, member: &str) {
+fn restart_member(rig: &mut Rig, member: &str) {
     rig.kill(member).expect("killed");
     let ready = |status: &serde_json::Value| status["ready"] == true;
     rig.start_until(member, "the member to be ready", ready)
@@ -64,7 +64,7 @@ fn restart(rig: &mut Rig, member: &str) {
 /// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
     let (admin, group) = (Admin::new(rig.lab.lab_name()).expect("admin"), rig.group());
-    Rig::wait_for("the eviction to be listed", LIMIT, || {
+    Rig::wait_for("the eviction to be listed", TIMEOUT, || {
         let listed = admin.group_call(&rig.lab, &group, async |client| {
             client.evicted(&group).await
         })?;
@@ -73,27 +73,27 @@ fn assert_still_evicted(rig: &mut Rig) {
     .expect("m-3 is evicted");
     assert_cut_off(rig, "m-3");
     rig.kill("m-3").expect("killed");
-    let refused = |status: &serde_json::Value| status["groups"][0]["reason"] == "NotAuthorized";
-    rig.start_until("m-3", "m-3 to be rejected", refused)
+    let is_rejected = |status: &serde_json::Value| status["groups"][0]["reason"] == "NotAuthorized";
+    rig.start_until("m-3", "m-3 to be rejected", is_rejected)
         .expect("refused");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
     let snapshots = snapshot(&mut rig, &KEY_SERVERS);
-    let watch = rig.watch().expect("capture");
+    let watch = rig.start_audit().expect("capture");
     // `m-1` gets a new Sender-ID here, which the snapshots do not contain.
-    restart(&mut rig, "m-1");
+    restart_member(&mut rig, "m-1");
     assert_eq!(rig.ping_all().expect("ping"), (12, 12));
     let before = rig.active_spi("m-1").expect("status");
     let streams = [("m-1", "m-3"), ("m-3", "m-4"), ("m-4", "m-1")];
-    let streams = streams.map(|(from, to)| rig.traffic(from, to, 200).expect("traffic"));
+    let streams = streams.map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
 
     rig.kill_key_servers().expect("killed");
     restore(&mut rig, &snapshots, &KEY_SERVERS);
-    restart(&mut rig, "m-2");
+    restart_member(&mut rig, "m-2");
     let pinged = rig.ping_all().expect("ping");
     let reports = streams.map(|stream| stream.stop().expect("traffic"));
     let audit = watch.finish().expect("capture");
@@ -110,22 +110,22 @@ fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
 #[test]
 #[ignore = "needs root"]
 fn an_eviction_survives_old_snapshots_of_two_key_servers() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-two", Some(3)).expect("lab");
-    let two = ["ks-0", "ks-1"];
-    let snapshots = snapshot(&mut rig, &two);
-    let watch = rig.watch().expect("capture");
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "restore-two", Some(3)).expect("lab");
+    let restored = ["ks-0", "ks-1"];
+    let snapshots = snapshot(&mut rig, &restored);
+    let watch = rig.start_audit().expect("capture");
     rig.evict("m-3").expect("evicted");
     assert_cut_off(&rig, "m-3");
 
     // The third key server stays up, so the restored servers replicate its Raft log.
-    restore(&mut rig, &snapshots, &two);
+    restore(&mut rig, &snapshots, &restored);
     assert_still_evicted(&mut rig);
 
     // The third key server is down while the restored servers elect a primary. It repeats the
     // eviction when it returns.
     rig.kill_key_servers().expect("killed");
-    restore(&mut rig, &snapshots, &two);
-    start(&mut rig, &["ks-2"]);
+    restore(&mut rig, &snapshots, &restored);
+    start_key_servers(&mut rig, &["ks-2"]);
     assert_still_evicted(&mut rig);
     let audit = watch.finish().expect("capture");
     assert!(audit.is_clean(), "{audit:?}");
@@ -134,14 +134,14 @@ fn an_eviction_survives_old_snapshots_of_two_key_servers() {
 #[test]
 #[ignore = "needs root"]
 fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-none", Some(3)).expect("lab");
-    let watch = rig.watch().expect("capture");
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "restore-none", Some(3)).expect("lab");
+    let watch = rig.start_audit().expect("capture");
     rig.kill_key_servers().expect("killed");
     for name in KEY_SERVERS {
-        std::fs::remove_dir_all(volume(&rig, name)).expect("removed");
-        std::fs::create_dir(volume(&rig, name)).expect("created");
+        std::fs::remove_dir_all(volume_path(&rig, name)).expect("removed");
+        std::fs::create_dir(volume_path(&rig, name)).expect("created");
     }
-    start(&mut rig, &KEY_SERVERS);
+    start_key_servers(&mut rig, &KEY_SERVERS);
     let (admin, policy) = (
         Admin::new(rig.lab.lab_name()).expect("admin"),
         &rig.lab.groups[0].policy,
@@ -150,7 +150,7 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
         client.put_group(policy).await
     });
     put.expect("accepted");
-    Rig::wait_for("all members to register again", LIMIT, || {
+    Rig::wait_for("all members to register again", TIMEOUT, || {
         Ok((rig.member_rows()?.len() == 3).then_some(()))
     })
     .expect("registered");

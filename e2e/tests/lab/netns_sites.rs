@@ -3,26 +3,26 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use e2e::rig::{Rig, example};
-use e2e::wire::Seen;
+use e2e::rig::{Rig, example_path};
+use e2e::wire::CapturedPacket;
 use kubectl_getvpn::cluster::diagnosis;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs a space-separated command line on a lab node or in the core.
 fn run(rig: &Rig, node: &str, line: &str) {
-    let words: Vec<&str> = line.split(' ').collect();
-    rig.run(node, &words).expect(line);
+    let args: Vec<&str> = line.split(' ').collect();
+    rig.run(node, &args).expect(line);
 }
 
 /// Turns the node `host` into a plain host that is connected to each of `members` by its own veth
 /// pair.
-fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
+fn convert_to_site_host(rig: &mut Rig, host: &str, members: &[&str]) {
     let node = rig.lab.node(host).expect("node").clone();
     rig.kill(host).expect("kill");
-    let program = node.program.display().to_string();
+    let binary = node.program.display().to_string();
     let configuration = node.configuration.display().to_string();
-    rig.run(host, &[&program, "cleanup", "--config", &configuration])
+    rig.run(host, &[&binary, "cleanup", "--config", &configuration])
         .expect("clean-up");
     run(rig, "core", &format!("ip link delete {host}"));
     run(
@@ -52,18 +52,18 @@ fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
             &format!("ip address add 192.0.2.{}/30 dev to-{index}", 4 * index + 2),
         );
         run(rig, host, &format!("ip link set to-{index} up"));
-        let way = format!("via 192.0.2.{} dev site", 4 * index + 2);
+        let next_hop = format!("via 192.0.2.{} dev site", 4 * index + 2);
         run(
             rig,
             member,
-            &format!("ip route add {}/32 {way}", node.addresses.ipv4),
+            &format!("ip route add {}/32 {next_hop}", node.addresses.ipv4),
         );
         // Restart the member, so that it detects at startup that it is a gateway.
         rig.kill(member).expect("kill");
         rig.heal(member).expect("heal");
     }
-    let cables = (0..members.len()).map(|index| format!("to-{index}"));
-    for setting in std::iter::once("all".to_owned()).chain(cables) {
+    let links = (0..members.len()).map(|index| format!("to-{index}"));
+    for setting in std::iter::once("all".to_owned()).chain(links) {
         run(
             rig,
             host,
@@ -75,55 +75,56 @@ fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
 // GET VPN rows 3, 6
 #[test]
 #[ignore = "needs root"]
-fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_registers() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "sites", Some(4)).expect("lab");
-    host_behind(&mut rig, "m-4", &["m-1", "m-2"]);
+fn site_traffic_fails_over_to_second_gateway_without_reregistration() {
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "sites", Some(4)).expect("lab");
+    convert_to_site_host(&mut rig, "m-4", &["m-1", "m-2"]);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (first, second, host) = (address("m-1"), address("m-2"), address("m-4"));
     run(&rig, "core", &format!("ip route add {host}/32 via {first}"));
     let registrations =
-        |name: &str| rig.member(name).expect("status")["groups"][0]["registrations"].clone();
+        |name: &str| rig.member_status(name).expect("status")["groups"][0]["registrations"].clone();
     let before = ["m-1", "m-2", "m-3"].map(registrations);
-    let received = |name: &str| rig.member(name).expect("status")["packets"]["received"].as_u64();
+    let received =
+        |name: &str| rig.member_status(name).expect("status")["packets"]["received"].as_u64();
     // The packet counters lag slightly behind forwarding, so poll.
-    let passed_on = |name: &str, count: u64| {
+    let wait_for_count = |name: &str, count: u64| {
         Rig::wait_for(
             &format!("{name} to count the forwarded packets"),
-            LIMIT,
+            TIMEOUT,
             || Ok((received(name) >= Some(count)).then_some(())),
         )
         .expect("counted");
     };
-    let watch = rig.watch().expect("capture");
-    let traffic = rig.traffic("m-3", "m-4", 1_000).expect("traffic");
-    Rig::wait_for("traffic through the first gateway", LIMIT, || {
+    let watch = rig.start_audit().expect("capture");
+    let traffic = rig.start_traffic("m-3", "m-4", 1_000).expect("traffic");
+    Rig::wait_for("traffic through the first gateway", TIMEOUT, || {
         Ok((traffic.received() > 500).then_some(()))
     })
     .expect("traffic");
-    passed_on("m-1", 500);
+    wait_for_count("m-1", 500);
     assert_eq!(received("m-2"), Some(0));
     // Take down the first gateway's uplink, and reroute through the second gateway.
-    let cut = Instant::now();
+    let link_down_at = Instant::now();
     run(&rig, "core", "ip link set m-1 down");
     run(
         &rig,
         "core",
         &format!("ip route replace {host}/32 via {second}"),
     );
-    let converged = cut.elapsed();
-    let already = traffic.received();
-    Rig::wait_for("traffic through the second gateway", LIMIT, || {
-        Ok((traffic.received() > already + 1_000).then_some(()))
+    let converged = link_down_at.elapsed();
+    let received_before = traffic.received();
+    Rig::wait_for("traffic through the second gateway", TIMEOUT, || {
+        Ok((traffic.received() > received_before + 1_000).then_some(()))
     })
     .expect("traffic");
-    passed_on("m-2", 1_000);
+    wait_for_count("m-2", 1_000);
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     println!("{report:?} {audit:?}");
     // The traffic rate is one packet per millisecond.
-    let without_a_way = u64::try_from(converged.as_millis()).expect("a short time");
+    let sent_during_outage = u64::try_from(converged.as_millis()).expect("a short time");
     assert!(
-        report.lost() < without_a_way + 500,
+        report.lost() < sent_during_outage + 500,
         "only packets in flight or sent during the outage may be lost: {converged:?}, {report:?}"
     );
     assert!(audit.is_clean(), "{audit:?}");
@@ -133,19 +134,19 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
 
 /// Pings the member `m-2` from the host `m-4`, whose packets are source-NATed before they reach the
 /// gateway `m-1`. Returns the captured packets and the status of `m-1`.
-fn talk_through_translation(
+fn ping_through_snat(
     text: &str,
     name: &str,
-    answered: bool,
-) -> (Vec<Seen>, serde_json::Value) {
-    let mut rig = Rig::up_text(text, name, Some(4)).expect("lab");
-    host_behind(&mut rig, "m-4", &["m-1"]);
+    expect_replies: bool,
+) -> (Vec<CapturedPacket>, serde_json::Value) {
+    let mut rig = Rig::up_from_yaml(text, name, Some(4)).expect("lab");
+    convert_to_site_host(&mut rig, "m-4", &["m-1"]);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (gateway, peer, host) = (address("m-1"), address("m-2"), address("m-4"));
     run(
         &rig,
         "core",
-        &format!("ip route add {TRANSLATED}/32 via {gateway}"),
+        &format!("ip route add {SNAT_ADDRESS}/32 via {gateway}"),
     );
     run(
         &rig,
@@ -153,78 +154,95 @@ fn talk_through_translation(
         &format!("ip route add {peer}/32 via 192.0.2.1 src {host}"),
     );
     let translation = format!(
-        "table ip translator {{ chain out {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {TRANSLATED}; }}; }}"
+        "table ip translator {{ chain out {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {SNAT_ADDRESS}; }}; }}"
     );
     rig.run("m-4", &["nft", &translation]).expect("translator");
     let recording = rig.record().expect("capture");
-    let count = ECHOES.to_string();
+    let count = PING_COUNT.to_string();
     // With a deadline (`-w`), ping runs until it has `count` replies. Without a deadline, it sends
     // exactly `count` requests.
-    let end = if answered { ["-w", "60"] } else { ["-W", "1"] };
-    let ping = ["ping", "-c", &count, "-i", "0.2", end[0], end[1]];
+    let timeout_args = if expect_replies {
+        ["-w", "60"]
+    } else {
+        ["-W", "1"]
+    };
+    let ping = [
+        "ping",
+        "-c",
+        &count,
+        "-i",
+        "0.2",
+        timeout_args[0],
+        timeout_args[1],
+    ];
     // Ignore the ping result, because only the captured packets matter.
     let _ = rig.run("m-4", &[&ping[..], &[&peer.to_string()]].concat());
-    let seen = recording.finish().expect("capture");
-    let translated: IpAddr = TRANSLATED.parse().expect("an address");
-    let theirs = seen
+    let captured = recording.finish().expect("capture");
+    let translated: IpAddr = SNAT_ADDRESS.parse().expect("an address");
+    let translated_packets = captured
         .into_iter()
         .filter(|packet| {
             packet.is_between(translated, peer.into()) || packet.is_between(peer.into(), translated)
         })
         .collect();
-    (theirs, rig.member("m-1").expect("status"))
+    (
+        translated_packets,
+        rig.member_status("m-1").expect("status"),
+    )
 }
 
-const TRANSLATED: &str = "192.0.2.2";
-const ECHOES: usize = 5;
+const SNAT_ADDRESS: &str = "192.0.2.2";
+const PING_COUNT: usize = 5;
 
 // GET VPN rows 123, 231
 #[test]
 #[ignore = "needs root"]
-fn addresses_translated_before_the_member_are_named_when_no_permit_covers_them_and_encrypted_when_one_does()
- {
-    let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
-    let (seen, status) = talk_through_translation(&text, "untranslated", false);
-    assert!(!seen.iter().any(|packet| packet.esp), "{seen:?}");
+fn snat_source_is_diagnosed_without_permit_rule_and_encrypted_with_it() {
+    let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
+    let (captured, status) = ping_through_snat(&text, "untranslated", false);
+    assert!(!captured.iter().any(|packet| packet.esp), "{captured:?}");
     let findings = diagnosis::diagnose(&diagnosis::Snapshot {
         members: vec![("m-1".to_owned(), status)],
         ..diagnosis::Snapshot::default()
     });
-    let named = findings
+    let unmatched = findings
         .iter()
         .find(|finding| finding.reason == "UnmatchedSource")
         .unwrap_or_else(|| panic!("no such finding: {findings:?}"));
-    assert!(named.message.starts_with("5 packets"), "{named:?}");
-    assert!(named.message.contains(TRANSLATED), "{named:?}");
-    assert!(named.remedy.contains("permit the translated"), "{named:?}");
+    assert!(unmatched.message.starts_with("5 packets"), "{unmatched:?}");
+    assert!(unmatched.message.contains(SNAT_ADDRESS), "{unmatched:?}");
+    assert!(
+        unmatched.remedy.contains("permit the translated"),
+        "{unmatched:?}"
+    );
 
     let permitted = text.replace(
         "  rules:\n",
         "  rules:\n    - name: translated\n      action: Permit\n      source: 192.0.2.0/24\n      destination: 10.1.0.0/16\n",
     );
     assert_ne!(permitted, text);
-    let (seen, status) = talk_through_translation(&permitted, "translated", true);
-    assert!(seen.len() >= 2 * ECHOES, "{seen:?}");
-    assert!(seen.iter().all(|packet| packet.esp), "{seen:?}");
+    let (captured, status) = ping_through_snat(&permitted, "translated", true);
+    assert!(captured.len() >= 2 * PING_COUNT, "{captured:?}");
+    assert!(captured.iter().all(|packet| packet.esp), "{captured:?}");
     assert_eq!(status["guard"]["unmatched"]["unmatched_outbound"], 0);
 }
 
 /// Adds a veth pair between a member and the core. In `network`, the member gets address .2 and the
 /// core gets .1.
-fn further_cable(rig: &Rig, member: &str, name: &str, network: &str) {
+fn add_uplink(rig: &Rig, member: &str, name: &str, network: &str) {
     let namespace = rig.lab.node(member).expect("node").namespace.clone();
-    let at_core = format!("{member}-{name}");
+    let core_interface = format!("{member}-{name}");
     run(
         rig,
         "core",
-        &format!("ip link add {at_core} type veth peer name {name} netns {namespace}"),
+        &format!("ip link add {core_interface} type veth peer name {name} netns {namespace}"),
     );
     run(
         rig,
         "core",
-        &format!("ip address add {network}.1/24 dev {at_core}"),
+        &format!("ip address add {network}.1/24 dev {core_interface}"),
     );
-    run(rig, "core", &format!("ip link set {at_core} up"));
+    run(rig, "core", &format!("ip link set {core_interface} up"));
     run(
         rig,
         member,
@@ -236,11 +254,11 @@ fn further_cable(rig: &Rig, member: &str, name: &str, network: &str) {
 // GET VPN row 150
 #[test]
 #[ignore = "needs root"]
-fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "interfaces", Some(3)).expect("lab");
+fn only_configured_interfaces_encrypt() {
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "interfaces", Some(3)).expect("lab");
     rig.kill("m-1").expect("kill");
-    further_cable(&rig, "m-1", "eth1", "10.1.101");
-    further_cable(&rig, "m-1", "eth2", "10.1.102");
+    add_uplink(&rig, "m-1", "eth1", "10.1.101");
+    add_uplink(&rig, "m-1", "eth2", "10.1.102");
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (second, third) = (address("m-2"), address("m-3"));
     // Route `m-2` through `eth1`. `m-3` is still reached through `eth0`.
@@ -254,8 +272,8 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
     let lines: Vec<String> = text
         .lines()
         .flat_map(|line| {
-            let further = line.trim() == "- eth0";
-            let copy = further.then(|| line.replace("eth0", "eth1"));
+            let is_eth0 = line.trim() == "- eth0";
+            let copy = is_eth0.then(|| line.replace("eth0", "eth1"));
             std::iter::once(line.to_owned()).chain(copy)
         })
         .collect();
@@ -266,29 +284,30 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
     // With a deadline (`-w`), ping waits for both replies. Otherwise it could succeed while the
     // second request is still queued in the member.
     let ping = |to: &str| rig.run("m-1", &["ping", "-c", "2", "-i", "0.2", "-w", "60", to]);
-    let left_by = |interface: &str| -> u64 {
+    let tx_packets = |interface: &str| -> u64 {
         let file = format!("/sys/class/net/{interface}/statistics/tx_packets");
         let text = rig
             .run("m-1", &["cat", &file])
             .expect("the tx_packets counter");
         text.trim().parse().expect("a number")
     };
-    let before = left_by("eth1");
+    let before = tx_packets("eth1");
     ping(&second.to_string()).expect("by the second interface");
     assert!(
-        left_by("eth1") >= before + 2,
+        tx_packets("eth1") >= before + 2,
         "the pings must leave through eth1"
     );
-    let before = left_by("eth0");
+    let before = tx_packets("eth0");
     ping(&third.to_string()).expect("by the first interface");
     assert!(
-        left_by("eth0") >= before + 2,
+        tx_packets("eth0") >= before + 2,
         "the pings must leave through eth0"
     );
     ping("10.1.102.1").expect("ping through the unprotected interface succeeds");
-    let seen = recording.finish().expect("capture");
-    let sent = |to: IpAddr| -> Vec<&Seen> {
-        seen.iter()
+    let captured = recording.finish().expect("capture");
+    let sent = |to: IpAddr| -> Vec<&CapturedPacket> {
+        captured
+            .iter()
             .filter(|packet| packet.destination == to)
             .collect()
     };
@@ -297,10 +316,10 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
         assert!(packets.len() >= 2, "{to}");
         assert!(packets.iter().all(|packet| packet.esp), "{packets:?}");
     }
-    let clear = sent("10.1.102.1".parse().expect("an address"));
-    assert!(clear.len() >= 2);
+    let plaintext = sent("10.1.102.1".parse().expect("an address"));
+    assert!(plaintext.len() >= 2);
     assert!(
-        clear
+        plaintext
             .iter()
             .all(|packet| !packet.esp && packet.protocol == 1)
     );

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Duration of the suspension. It exceeds the group's five-second pseudotime window.
-const PAUSE: Duration = Duration::from_secs(8);
+const SUSPEND_DURATION: Duration = Duration::from_secs(8);
 
 /// C source of an `LD_PRELOAD` shim for `clock_gettime`. It sets every clock back by the number of
 /// seconds in the file named by `CLOCKS_BEHIND`.
-const CLOCKS: &str = r#"
+const CLOCK_SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -43,26 +43,26 @@ int clock_gettime(clockid_t clock, struct timespec *time)
 "#;
 
 /// A key server process that runs with the clock shim.
-struct KeyServer {
+struct SuspendableKeyServer {
     process: Child,
-    behind: PathBuf,
+    offset_file: PathBuf,
 }
 
-impl KeyServer {
+impl SuspendableKeyServer {
     fn start(rig: &Rig, directory: &Path) -> Self {
         let (source, library) = (directory.join("clocks.c"), directory.join("clocks.so"));
-        std::fs::write(&source, CLOCKS).expect("written");
+        std::fs::write(&source, CLOCK_SHIM_SOURCE).expect("written");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(&library);
         let compiled = compiler.arg(&source).arg("-ldl").status();
         assert!(compiled.expect("a C compiler, as Rust needs one").success());
-        let behind = directory.join("behind");
-        std::fs::write(&behind, "0").expect("written");
+        let offset_file = directory.join("behind");
+        std::fs::write(&offset_file, "0").expect("written");
         let node = rig.lab.node("ks-0").expect("node");
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &node.namespace, "env"])
-            .arg(format!("CLOCKS_BEHIND={}", behind.display()))
+            .arg(format!("CLOCKS_BEHIND={}", offset_file.display()))
             .arg(format!("LD_PRELOAD={}", library.display()))
             .arg(&node.program)
             .arg("--config")
@@ -70,7 +70,7 @@ impl KeyServer {
             .process_group(0);
         Self {
             process: command.spawn().expect("the program starts"),
-            behind,
+            offset_file,
         }
     }
 
@@ -81,16 +81,16 @@ impl KeyServer {
 
     /// Suspends the key server, then resumes it with its clocks set back so that it cannot notice
     /// the pause.
-    fn stand_still(&self) {
+    fn suspend_and_resume(&self) {
         self.signal(Signal::SIGSTOP);
         // A fixed sleep is needed here, because there is no event to wait for.
-        std::thread::sleep(PAUSE);
-        std::fs::write(&self.behind, PAUSE.as_secs().to_string()).expect("written");
+        std::thread::sleep(SUSPEND_DURATION);
+        std::fs::write(&self.offset_file, SUSPEND_DURATION.as_secs().to_string()).expect("written");
         self.signal(Signal::SIGCONT);
     }
 }
 
-impl Drop for KeyServer {
+impl Drop for SuspendableKeyServer {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -99,23 +99,23 @@ impl Drop for KeyServer {
 
 #[test]
 #[ignore = "needs root"]
-fn who_registers_after_the_only_key_server_stood_still_talks_with_those_that_were_there() {
-    let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
-    let alone = text.replace("replicas: 3", "replicas: 1");
-    assert_ne!(alone, text, "the example has three key servers");
-    let mut rig = Rig::up_text(&alone, "standstill", Some(3)).expect("lab");
+fn member_registering_after_key_server_suspension_reaches_existing_members() {
+    let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
+    let single_server = text.replace("replicas: 3", "replicas: 1");
+    assert_ne!(single_server, text, "the example has three key servers");
+    let mut rig = Rig::up_from_yaml(&single_server, "standstill", Some(3)).expect("lab");
     let directory = tempfile::tempdir().expect("directory");
     rig.kill("ks-0").expect("kill");
-    let server = KeyServer::start(&rig, directory.path());
+    let server = SuspendableKeyServer::start(&rig, directory.path());
     // Register `m-3` again to confirm that the restarted key server is serving.
     rig.kill("m-3").expect("kill");
     rig.heal("m-3").expect("registered");
 
     // Keep traffic flowing between `m-2` and `m-3`, so that they have no reason to resynchronize
     // their pseudotime.
-    let others = [("m-2", "m-3"), ("m-3", "m-2")];
-    let others = others.map(|(from, to)| rig.traffic(from, to, 50).expect("traffic"));
-    server.stand_still();
+    let flows = [("m-2", "m-3"), ("m-3", "m-2")];
+    let flows = flows.map(|(from, to)| rig.start_traffic(from, to, 50).expect("traffic"));
+    server.suspend_and_resume();
     rig.kill("m-1").expect("kill");
     rig.heal("m-1").expect("registered");
     // Rejected packets are the only sign of the pseudotime skew, so ping until the members
@@ -123,11 +123,12 @@ fn who_registers_after_the_only_key_server_stood_still_talks_with_those_that_wer
     for member in ["m-2", "m-3"] {
         let address = rig.lab.node(member).expect("node").addresses.ipv4;
         let ping = ["ping", "-c", "1", "-W", "1", &address.to_string()];
-        let what = format!("{member} to answer m-1");
-        Rig::wait_for(&what, LIMIT, || Ok(rig.run("m-1", &ping).ok())).expect("a ping response");
+        let description = format!("{member} to answer m-1");
+        Rig::wait_for(&description, TIMEOUT, || Ok(rig.run("m-1", &ping).ok()))
+            .expect("a ping response");
     }
-    for traffic in others {
-        let seen = traffic.stop().expect("traffic");
-        println!("{seen:?}");
+    for traffic in flows {
+        let report = traffic.stop().expect("traffic");
+        println!("{report:?}");
     }
 }

@@ -3,18 +3,18 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 
-const LIFETIME: Duration = Duration::from_secs(600);
+const KEY_LIFETIME: Duration = Duration::from_secs(600);
 /// A timeout that is long enough to reach the volume limit, but shorter than the key lifetime.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 // GET VPN row 129
 #[test]
 #[ignore = "needs root"]
-fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
-    let begin = Instant::now();
-    let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
+fn volume_limit_triggers_early_rekey_without_packet_loss() {
+    let started = Instant::now();
+    let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
     let limited = text.replace(
         "    lifetimeSeconds: 3600\n",
         "    lifetimeSeconds: 600\n    lifetimeKilobytes: 2560\n",
@@ -24,34 +24,37 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
         "the example must contain lifetimeSeconds: 3600"
     );
     let limited = limited.replace("  rekey:\n", "  rekey:\n    leadTimeSeconds: 30\n");
-    let rig = Rig::up_text(&limited, "volume", Some(4)).expect("lab");
-    let watch = rig.watch().expect("capture");
+    let rig = Rig::up_from_yaml(&limited, "volume", Some(4)).expect("lab");
+    let watch = rig.start_audit().expect("capture");
     // These two members stay far below the volume limit.
-    let quiet = rig.traffic("m-3", "m-4", 50).expect("traffic");
+    let light_traffic = rig.start_traffic("m-3", "m-4", 50).expect("traffic");
     let before = rig.active_spi("m-3").expect("status");
     assert!(before.is_some());
     // At this rate a key lasts eleven seconds, which is enough to stage the next key even if an
     // election comes first.
-    let loud = rig.traffic("m-1", "m-2", 1_000).expect("traffic");
-    let changed = Rig::wait_for("an early key change", LIMIT, || {
+    let heavy_traffic = rig.start_traffic("m-1", "m-2", 1_000).expect("traffic");
+    let changed = Rig::wait_for("an early key change", TIMEOUT, || {
         Ok((rig.active_spi("m-3")? != before).then(Instant::now))
     })
     .expect("another key by volume");
-    let elapsed = changed - begin;
-    assert!(elapsed < LIFETIME - Duration::from_secs(5), "{elapsed:?}");
+    let elapsed = changed - started;
+    assert!(
+        elapsed < KEY_LIFETIME - Duration::from_secs(5),
+        "{elapsed:?}"
+    );
     // The replacement key must expire by volume too.
     let second = rig.active_spi("m-3").expect("status");
-    Rig::wait_for("a second key change", LIMIT, || {
+    Rig::wait_for("a second key change", TIMEOUT, || {
         Ok((rig.active_spi("m-3")? != second).then_some(()))
     })
     .expect("another key by volume");
-    let (loud, quiet) = (
-        loud.stop().expect("traffic"),
-        quiet.stop().expect("traffic"),
+    let (heavy_traffic, light_traffic) = (
+        heavy_traffic.stop().expect("traffic"),
+        light_traffic.stop().expect("traffic"),
     );
     let audit = watch.finish().expect("capture");
-    println!("changed {elapsed:?} after the start; {loud:?}; {quiet:?}");
-    assert_eq!(loud.lost(), 0, "{loud:?}");
-    assert_eq!(quiet.lost(), 0, "{quiet:?}");
+    println!("changed {elapsed:?} after the start; {heavy_traffic:?}; {light_traffic:?}");
+    assert_eq!(heavy_traffic.lost(), 0, "{heavy_traffic:?}");
+    assert_eq!(light_traffic.lost(), 0, "{light_traffic:?}");
     assert!(audit.is_clean(), "{audit:?}");
 }

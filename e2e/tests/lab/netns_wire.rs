@@ -5,37 +5,37 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example};
+use e2e::rig::resources::read_example;
+use e2e::rig::{Rig, example_path};
 use e2e::traffic::Traffic;
-use e2e::wire::Seen;
+use e2e::wire::CapturedPacket;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Exchange types of a registration: IKE_SA_INIT, IKE_INTERMEDIATE, INFORMATIONAL and GSA_AUTH
 /// (RFC 7296 §3.1, RFC 9242, RFC 9838 §9).
-const REGISTRATION: [u8; 4] = [34, 43, 37, 39];
-const REKEY: u8 = 41;
-const ACKNOWLEDGEMENT: u8 = 240;
+const REGISTRATION_EXCHANGES: [u8; 4] = [34, 43, 37, 39];
+const REKEY_EXCHANGE: u8 = 41;
+const REKEY_ACK_EXCHANGE: u8 = 240;
 /// getvpn's private exchange type for querying the group's pseudotime.
-const PSEUDOTIME: u8 = 241;
+const PSEUDOTIME_EXCHANGE: u8 = 241;
 /// TCP port for Raft traffic between key servers.
-const COOPERATION: u16 = 9443;
+const RAFT_PORT: u16 = 9443;
 
-fn addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
+fn node_addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
     let nodes: Vec<_> = if member {
         rig.lab.members().collect()
     } else {
         rig.lab.key_servers().collect()
     };
-    let of = nodes.iter().map(|node| IpAddr::V4(node.addresses.ipv4));
-    of.collect()
+    let ips = nodes.iter().map(|node| IpAddr::V4(node.addresses.ipv4));
+    ips.collect()
 }
 
 // GET VPN rows 1, 4, 34, 39, 65
 #[test]
 #[ignore = "needs root"]
 fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "wire", Some(5)).expect("lab");
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "wire", Some(5)).expect("lab");
     let term = rig.term().expect("primary");
     let recording = rig.record().expect("capture");
     // A member joins while the capture runs.
@@ -45,11 +45,11 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     for _ in 0..10 {
         rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
     }
-    let seen = recording.finish().expect("capture");
-    let (members, key_servers) = (addresses(&rig, true), addresses(&rig, false));
+    let captured = recording.finish().expect("capture");
+    let (members, key_servers) = (node_addresses(&rig, true), node_addresses(&rig, false));
 
     // All 20 flows are end-to-end ESP, and each member received only the packets addressed to it.
-    let esp: Vec<&Seen> = seen.iter().filter(|packet| packet.esp).collect();
+    let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();
     let flows: BTreeSet<_> = esp
         .iter()
         .map(|packet| (packet.source, packet.destination))
@@ -57,9 +57,11 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     assert_eq!(flows.len(), 20, "{flows:?}");
     for node in rig.members() {
         let address = IpAddr::V4(node.addresses.ipv4);
-        let packets = rig.member(&node.name).expect("status")["packets"].clone();
-        let count = |own: &dyn Fn(&Seen) -> IpAddr| {
-            esp.iter().filter(|packet| own(packet) == address).count() as u64
+        let packets = rig.member_status(&node.name).expect("status")["packets"].clone();
+        let count = |address_of: &dyn Fn(&CapturedPacket) -> IpAddr| {
+            esp.iter()
+                .filter(|packet| address_of(packet) == address)
+                .count() as u64
         };
         assert_eq!(packets["sent"], count(&|packet| packet.source));
         assert_eq!(packets["received"], count(&|packet| packet.destination));
@@ -68,10 +70,12 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     // Every IKE packet has a key server at one end, uses port 848 at both ends, and has a known
     // exchange type.
     let mut kinds: BTreeMap<u8, u32> = BTreeMap::new();
-    for packet in seen.iter().filter(|packet| packet.exchange.is_some()) {
-        let ends = [packet.source, packet.destination];
+    for packet in captured.iter().filter(|packet| packet.exchange.is_some()) {
+        let endpoints = [packet.source, packet.destination];
         assert!(
-            ends.iter().any(|end| key_servers.contains(end)),
+            endpoints
+                .iter()
+                .any(|endpoint| key_servers.contains(endpoint)),
             "{packet:?}"
         );
         assert_eq!(packet.ports, Some((848, 848)), "{packet:?}");
@@ -79,12 +83,16 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     }
     println!("exchanges: {kinds:?}");
     let known = |kind: &u8| {
-        REGISTRATION.contains(kind) || [REKEY, ACKNOWLEDGEMENT, PSEUDOTIME].contains(kind)
+        REGISTRATION_EXCHANGES.contains(kind)
+            || [REKEY_EXCHANGE, REKEY_ACK_EXCHANGE, PSEUDOTIME_EXCHANGE].contains(kind)
     };
     assert!(kinds.keys().all(known), "{kinds:?}");
-    assert!(kinds.contains_key(&34) && kinds.contains_key(&39) && kinds.contains_key(&REKEY));
     assert!(
-        seen.iter()
+        kinds.contains_key(&34) && kinds.contains_key(&39) && kinds.contains_key(&REKEY_EXCHANGE)
+    );
+    assert!(
+        captured
+            .iter()
             .filter(
                 |packet| members.contains(&packet.source) && members.contains(&packet.destination)
             )
@@ -93,9 +101,9 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     );
 
     // Only the primary sends rekeys, so each election can add at most one sender.
-    let senders: BTreeSet<IpAddr> = seen
+    let senders: BTreeSet<IpAddr> = captured
         .iter()
-        .filter(|packet| packet.exchange == Some(REKEY))
+        .filter(|packet| packet.exchange == Some(REKEY_EXCHANGE))
         .map(|packet| packet.source)
         .collect();
     let elections = rig.term().expect("primary") - term;
@@ -109,14 +117,15 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     // second.
     let pseudotime = || rig.primary().expect("primary").1.pseudotime_ms;
     let before = pseudotime();
-    let told = rig.member("m-5").expect("status")["groups"][0]["pseudotimeMilliseconds"]
-        .as_u64()
-        .expect("a time");
+    let member_pseudotime =
+        rig.member_status("m-5").expect("status")["groups"][0]["pseudotimeMilliseconds"]
+            .as_u64()
+            .expect("a time");
     let after = pseudotime();
     assert!(before > 0);
     assert!(
-        before < told + 1_000 && told < after + 1_000,
-        "{before} {told} {after}"
+        before < member_pseudotime + 1_000 && member_pseudotime < after + 1_000,
+        "{before} {member_pseudotime} {after}"
     );
 }
 
@@ -124,25 +133,25 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
 #[test]
 #[ignore = "needs root"]
 fn only_rekeys_and_streams_are_multicast() {
-    let mut rig = Rig::up(&example("multicast.yaml"), "wiremcast", None).expect("lab");
+    let mut rig = Rig::up(&example_path("multicast.yaml"), "wiremcast", None).expect("lab");
     let recording = rig.record().expect("capture");
     rig.kill("m-3").expect("kill");
     rig.heal("m-3").expect("heal");
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
-    let seen = recording.finish().expect("capture");
-    let key_servers = addresses(&rig, false);
-    let rekeys: Vec<&Seen> = seen
+    let captured = recording.finish().expect("capture");
+    let key_servers = node_addresses(&rig, false);
+    let rekeys: Vec<&CapturedPacket> = captured
         .iter()
-        .filter(|packet| packet.exchange == Some(REKEY))
+        .filter(|packet| packet.exchange == Some(REKEY_EXCHANGE))
         .collect();
     assert!(!rekeys.is_empty());
     let group = IpAddr::V4(Ipv4Addr::new(239, 192, 0, 1));
     assert!(rekeys.iter().all(|packet| packet.destination == group));
     // The restarted member registered by unicast.
-    let registration = seen.iter().filter(|packet| {
+    let registration = captured.iter().filter(|packet| {
         packet
             .exchange
-            .is_some_and(|kind| REGISTRATION.contains(&kind))
+            .is_some_and(|kind| REGISTRATION_EXCHANGES.contains(&kind))
     });
     let mut count = 0;
     for packet in registration {
@@ -151,41 +160,46 @@ fn only_rekeys_and_streams_are_multicast() {
     }
     assert!(count >= 4, "{count}");
     // Raft traffic between the key servers is unicast too.
-    let between: Vec<&Seen> = seen
+    let tcp_packets: Vec<&CapturedPacket> = captured
         .iter()
-        .filter(|packet| key_servers.contains(&packet.source) && packet.tcp_octets > 0)
+        .filter(|packet| key_servers.contains(&packet.source) && packet.tcp_payload_len > 0)
         .collect();
     assert!(
-        between
+        tcp_packets
             .iter()
-            .any(|packet| packet.ports.is_some_and(|(_, to)| to == COOPERATION))
+            .any(|packet| packet.ports.is_some_and(|(_, to)| to == RAFT_PORT))
     );
     assert!(
-        between
+        tcp_packets
             .iter()
             .all(|packet| !packet.destination.is_multicast())
     );
-    let from_key_servers = seen
+    let from_key_servers = captured
         .iter()
         .filter(|packet| key_servers.contains(&packet.source) && packet.destination == group);
     assert!(
         from_key_servers
             .clone()
-            .all(|packet| packet.exchange == Some(REKEY))
+            .all(|packet| packet.exchange == Some(REKEY_EXCHANGE))
     );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
-    let rig = Rig::up(&example("multicast-over-unicast.yaml"), "wirecopy", None).expect("lab");
+    let rig = Rig::up(
+        &example_path("multicast-over-unicast.yaml"),
+        "wirecopy",
+        None,
+    )
+    .expect("lab");
     let recording = rig.record().expect("capture");
     let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
     let streams = ["m-2", "m-3"].map(|to| {
-        rig.multicast("m-1", to, group, 200)
+        rig.start_multicast("m-1", to, group, 200)
             .expect("a stream with a listener")
     });
-    Rig::wait_for("multicast to arrive everywhere", LIMIT, || {
+    Rig::wait_for("multicast to arrive everywhere", TIMEOUT, || {
         let all = streams.iter().all(|stream| stream.received() > 200);
         Ok(all.then_some(()))
     })
@@ -200,9 +214,9 @@ fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
             "{missed} missed before joining, {report:?}"
         );
     }
-    let seen = recording.finish().expect("capture");
-    let members = addresses(&rig, true);
-    let esp: Vec<&Seen> = seen.iter().filter(|packet| packet.esp).collect();
+    let captured = recording.finish().expect("capture");
+    let members = node_addresses(&rig, true);
+    let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();
     for receiver in ["m-2", "m-3"] {
         let address = IpAddr::V4(rig.lab.node(receiver).expect("node").addresses.ipv4);
         let copies = esp.iter().filter(|packet| packet.destination == address);
@@ -218,8 +232,8 @@ fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
 // GET VPN row 35
 #[test]
 #[ignore = "needs root"]
-fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "wirenat", Some(2)).expect("lab");
+fn member_behind_nat_floats_to_port_4500_and_receives_rekeys() {
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "wirenat", Some(2)).expect("lab");
     let member = rig.lab.node("m-1").expect("node").addresses;
     let outside = "198.18.0.7";
     // Assign the NAT's public address to the core, which is the key servers' default gateway.
@@ -244,7 +258,7 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
     let recording = rig.record().expect("capture");
     rig.heal("m-1").expect("heal");
     // The queried key server may lag behind the key server that handled the registration, so poll.
-    Rig::wait_for("the member at its public address", LIMIT, || {
+    Rig::wait_for("the member at its public address", TIMEOUT, || {
         let rows = rig.member_rows()?;
         let mut own = rows.iter().filter(|row| row.identity.contains("m-1."));
         let outer = own.any(|row| row.address.ip().to_string() == outside);
@@ -252,16 +266,16 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
     })
     .expect("listed");
     let accepted = |rig: &Rig| {
-        rig.member("m-1").expect("status")["groups"][0]["rekeysAccepted"]
+        rig.member_status("m-1").expect("status")["groups"][0]["rekeysAccepted"]
             .as_u64()
             .unwrap_or(0)
     };
     let before = accepted(&rig);
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
     assert!(accepted(&rig) > before);
-    let seen = recording.finish().expect("capture");
+    let captured = recording.finish().expect("capture");
     let own = IpAddr::V4(member.ipv4);
-    let authentications: Vec<&Seen> = seen
+    let authentications: Vec<&CapturedPacket> = captured
         .iter()
         .filter(|packet| packet.source == own && packet.exchange == Some(39))
         .collect();
@@ -272,9 +286,9 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
             .all(|packet| packet.ports.is_some_and(|(_, to)| to == 4500))
     );
     let outside: IpAddr = outside.parse().expect("an address");
-    let pushes: Vec<&Seen> = seen
+    let pushes: Vec<&CapturedPacket> = captured
         .iter()
-        .filter(|packet| packet.destination == outside && packet.exchange == Some(REKEY))
+        .filter(|packet| packet.destination == outside && packet.exchange == Some(REKEY_EXCHANGE))
         .collect();
     assert!(!pushes.is_empty());
     assert!(
@@ -287,14 +301,14 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
 // GET VPN row 51
 #[test]
 #[ignore = "needs root"]
-fn members_begin_with_the_first_key_server_whichever_is_primary() {
-    let text = text_of("quickstart.yaml").replacen(
+fn members_contact_first_key_server_regardless_of_primary() {
+    let text = read_example("quickstart.yaml").replacen(
         "    replicas: 3\n",
         "    replicas: 3\n    priorities: [{ ordinal: 0, priority: 50 }, { ordinal: 2, priority: 100 }]\n",
         1,
     );
-    let mut rig = Rig::up_text(&text, "wireorder", Some(2)).expect("lab");
-    Rig::wait_for("the highest priority to lead", LIMIT, || {
+    let mut rig = Rig::up_from_yaml(&text, "wireorder", Some(2)).expect("lab");
+    Rig::wait_for("the highest priority to lead", TIMEOUT, || {
         Ok((rig.primary()?.0 == "ks-2").then_some(()))
     })
     .expect("primary");
@@ -303,63 +317,63 @@ fn members_begin_with_the_first_key_server_whichever_is_primary() {
         rig.kill(member).expect("kill");
         let recording = rig.record().expect("capture");
         rig.heal(member).expect("registered");
-        let seen = recording.finish().expect("capture");
+        let captured = recording.finish().expect("capture");
         // Check only the first request, because the member may fail over if that key server is
         // busy.
-        let own = IpAddr::V4(rig.lab.node(member).expect("node").addresses.ipv4);
-        let mut asked = seen
+        let member_address = IpAddr::V4(rig.lab.node(member).expect("node").addresses.ipv4);
+        let mut contacted = captured
             .iter()
-            .filter(|packet| packet.source == own && packet.exchange.is_some());
-        let asked = asked.next().map(|packet| packet.destination);
-        assert_eq!(asked, Some(first), "{member}");
+            .filter(|packet| packet.source == member_address && packet.exchange.is_some());
+        let contacted = contacted.next().map(|packet| packet.destination);
+        assert_eq!(contacted, Some(first), "{member}");
     }
 }
 
 // GET VPN row 67
 #[test]
 #[ignore = "needs root"]
-fn in_an_idle_group_the_primary_speaks_and_the_others_only_answer() {
-    let rig = Rig::up(&example("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
+fn in_idle_group_only_primary_sends_raft_requests() {
+    let rig = Rig::up(&example_path("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
     // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
-    Rig::wait_for("an idle period", LIMIT, || only_the_primary_speaks(&rig))
+    Rig::wait_for("an idle period", TIMEOUT, || check_idle_raft_traffic(&rig))
         .expect("only the primary sends Raft requests");
 }
 
 /// Captures Raft traffic for three seconds. Fails unless the primary sends all requests and
 /// contacts each secondary at least five times.
-fn only_the_primary_speaks(rig: &Rig) -> anyhow::Result<Option<()>> {
+fn check_idle_raft_traffic(rig: &Rig) -> anyhow::Result<Option<()>> {
     let recording = rig.record()?;
     // A fixed sleep is needed here, because the test checks for the absence of traffic.
     std::thread::sleep(Duration::from_secs(3));
-    let seen = recording.finish()?;
+    let captured = recording.finish()?;
     let (primary, _) = rig.primary()?;
     let primary = IpAddr::V4(rig.lab.node(&primary)?.addresses.ipv4);
-    let spoken = |to_port: bool| -> Vec<&Seen> {
-        let with_port = |packet: &&Seen| {
-            packet.tcp_octets > 0
+    let raft_packets = |to_port: bool| -> Vec<&CapturedPacket> {
+        let with_port = |packet: &&CapturedPacket| {
+            packet.tcp_payload_len > 0
                 && packet
                     .ports
-                    .is_some_and(|(from, to)| (if to_port { to } else { from }) == COOPERATION)
+                    .is_some_and(|(from, to)| (if to_port { to } else { from }) == RAFT_PORT)
         };
-        seen.iter().filter(with_port).collect()
+        captured.iter().filter(with_port).collect()
     };
-    let (announcements, answers) = (spoken(true), spoken(false));
+    let (requests, responses) = (raft_packets(true), raft_packets(false));
     anyhow::ensure!(
-        announcements.iter().all(|packet| packet.source == primary)
-            && answers.iter().all(|packet| packet.destination == primary),
+        requests.iter().all(|packet| packet.source == primary)
+            && responses.iter().all(|packet| packet.destination == primary),
         "key servers other than the primary {primary} sent Raft requests"
     );
-    for other in addresses(rig, false)
+    for secondary in node_addresses(rig, false)
         .into_iter()
         .filter(|address| *address != primary)
     {
-        let told = announcements
+        let heartbeats = requests
             .iter()
-            .filter(|packet| packet.is_between(primary, other));
-        let count = told.count();
+            .filter(|packet| packet.is_between(primary, secondary));
+        let count = heartbeats.count();
         anyhow::ensure!(
             count >= 5,
-            "{other} received only {count} heartbeats from the primary"
+            "{secondary} received only {count} heartbeats from the primary"
         );
     }
     Ok(Some(()))

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crds::admin::request::RekeyRequest;
 use e2e::compatibility::releases;
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use serde_json::{Value, json};
 use testbed::admin::Admin;
 use testbed::state::Lab;
@@ -14,7 +14,7 @@ use testbed::state::Lab;
 const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
 /// Returns the groups of the key server `server` in the format of `groups.json`.
-fn groups(rig: &Rig, server: &str) -> anyhow::Result<Value> {
+fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
     let admin = Admin::new(rig.lab.lab_name())?;
     let mut groups = Vec::new();
     for group in admin.status(rig.lab.node(server)?)?.groups {
@@ -34,11 +34,11 @@ fn groups(rig: &Rig, server: &str) -> anyhow::Result<Value> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_data_and_configuration_files_of_every_release_open_whole() {
+fn loads_data_and_configuration_of_every_release() {
     for release in releases().expect("releases") {
         println!("{}", release.display());
         // Start a new lab to get a network and unexpired certificates.
-        let mut rig = Rig::up(&example("quickstart.yaml"), "stored", Some(2)).expect("lab");
+        let mut rig = Rig::up(&example_path("quickstart.yaml"), "stored", Some(2)).expect("lab");
         rig.kill_key_servers().expect("killed");
         let directory = rig.lab.lab_name().directory();
         for member in MEMBERS {
@@ -60,7 +60,7 @@ fn the_data_and_configuration_files_of_every_release_open_whole() {
         let expected: Value = serde_json::from_slice(&expected).expect("JSON");
         for server in &servers {
             Rig::wait_for(server, std::time::Duration::from_secs(60), || {
-                let found = groups(&rig, server)?;
+                let found = groups_json(&rig, server)?;
                 anyhow::ensure!(found == expected, "{found} instead of {expected}");
                 Ok(Some(()))
             })

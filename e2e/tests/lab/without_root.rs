@@ -8,29 +8,29 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use e2e::rig::example;
+use e2e::rig::example_path;
 use tempfile::TempDir;
 
-use crate::support::binaries::{program, run};
+use crate::support::binaries::{binary_path, run};
 
-const USER: u32 = 65_534;
+const UNPRIVILEGED_UID: u32 = 65_534;
 
 /// The user's working directory. It contains copies of the binaries, because the originals may be
 /// readable only by root.
-struct Home {
+struct UserHome {
     directory: TempDir,
     tun_mode: &'static str,
 }
 
-impl Home {
+impl UserHome {
     fn new(tun_mode: &'static str) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         fs::set_permissions(directory.path(), Permissions::from_mode(0o777)).expect("a mode");
         for name in ["kubectl-getvpn", "keyserver", "gm-sidecar"] {
-            fs::copy(program(name), directory.path().join(name)).expect("copied");
+            fs::copy(binary_path(name), directory.path().join(name)).expect("copied");
         }
         fs::copy(
-            example("quickstart.yaml"),
+            example_path("quickstart.yaml"),
             directory.path().join("lab.yaml"),
         )
         .expect("copied");
@@ -45,7 +45,7 @@ impl Home {
         let (home, mode) = (self.directory.path(), self.tun_mode);
         let script = format!(
             "mount -t tmpfs tun /dev/net && mknod -m {mode} /dev/net/tun c 10 200 && \
-             exec setpriv --reuid {USER} --regid {USER} --clear-groups sh -c \"$0\""
+             exec setpriv --reuid {UNPRIVILEGED_UID} --regid {UNPRIVILEGED_UID} --clear-groups sh -c \"$0\""
         );
         run(Command::new("unshare")
             .args(["--mount", "sh", "-c", &script, line])
@@ -56,12 +56,14 @@ impl Home {
     }
 
     /// Returns the directory that records the user's namespaces while they exist.
-    fn record(&self) -> PathBuf {
-        self.directory.path().join(format!("getvpn-lab-{USER}"))
+    fn state_dir(&self) -> PathBuf {
+        self.directory
+            .path()
+            .join(format!("getvpn-lab-{UNPRIVILEGED_UID}"))
     }
 }
 
-impl Drop for Home {
+impl Drop for UserHome {
     fn drop(&mut self) {
         self.run("kubectl-getvpn lab down --all");
     }
@@ -70,14 +72,14 @@ impl Drop for Home {
 #[test]
 #[ignore = "needs root"]
 fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
-    let home = Home::new("666");
+    let home = UserHome::new("666");
     let lab = |arguments: &str| {
         let (code, output) = home.run(&format!("kubectl-getvpn lab {arguments}"));
         assert_eq!(code, 0, "{arguments}: {output}");
         output
     };
     lab("up -f lab.yaml --members 3");
-    let holder = fs::read(home.record().join("holder.json")).expect("a record");
+    let holder = fs::read(home.state_dir().join("holder.json")).expect("a record");
     let holder: processes::ProcessRecord = serde_json::from_slice(&holder).expect("JSON");
     assert!(lab("ping --all --wait 10").contains("6 of 6 pings answered"));
     let link = lab("exec m-1 -- ip link show getvpn0");
@@ -102,17 +104,17 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
     for step in ["rekey", "evict m-3", "kill ks-1", "heal", "down"] {
         lab(step);
     }
-    assert!(!holder.is_alive() && !home.record().exists());
+    assert!(!holder.is_alive() && !home.state_dir().exists());
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_user_is_told_what_to_do_without_the_tun_device_or_user_namespaces() {
-    let home = Home::new("600");
+fn missing_tun_access_or_user_namespaces_is_reported_with_remedy() {
+    let home = UserHome::new("600");
     let up = "kubectl-getvpn lab up -f lab.yaml";
     // This `max_user_namespaces` limit applies only inside the test's own user namespace.
     let without_namespaces = format!(
-        "unshare --map-user={USER} --keep-caps sh -c 'echo 0 >/proc/sys/user/max_user_namespaces && {up}'"
+        "unshare --map-user={UNPRIVILEGED_UID} --keep-caps sh -c 'echo 0 >/proc/sys/user/max_user_namespaces && {up}'"
     );
     for (line, remedy) in [
         (up, "sudo chmod 666 /dev/net/tun"),
@@ -121,6 +123,6 @@ fn a_user_is_told_what_to_do_without_the_tun_device_or_user_namespaces() {
         let (code, output) = home.run(line);
         assert_eq!((code, output.lines().count()), (2, 1), "{output}");
         assert!(output.contains(remedy), "{output}");
-        assert!(!home.record().exists());
+        assert!(!home.state_dir().exists());
     }
 }

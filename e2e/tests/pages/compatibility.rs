@@ -8,7 +8,7 @@ use e2e::compatibility::Interface;
 use serde_json::Value;
 
 /// Reference pages, each with the kind of name that the first column of its tables lists.
-const PAGES: [(&str, &str); 7] = [
+const REFERENCE_PAGES: [(&str, &str); 7] = [
     ("helm-values.md", "chart value"),
     ("metrics.md", "metric"),
     ("messages.md", "message code"),
@@ -20,7 +20,7 @@ const PAGES: [(&str, &str); 7] = [
 
 /// Returns the root of this repository, or of the release sources in `GETVPN_RELEASE_SOURCES` when
 /// a release is being recorded.
-fn sources() -> PathBuf {
+fn source_root() -> PathBuf {
     std::env::var_os("GETVPN_RELEASE_SOURCES").map_or_else(
         || Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
         PathBuf::from,
@@ -69,11 +69,11 @@ fn add_fields(interface: &mut Interface, path: &str, schema: &Value) {
 #[test]
 fn no_chart_value_field_option_metric_or_message_code_of_a_release_is_removed() {
     let mut interface = Interface::default();
-    for (page, kind) in PAGES {
-        let text = fs::read_to_string(sources().join("docs/reference").join(page)).expect(page);
+    for (page, kind) in REFERENCE_PAGES {
+        let text = fs::read_to_string(source_root().join("docs/reference").join(page)).expect(page);
         add_names(&mut interface, kind, &text);
     }
-    for file in fs::read_dir(sources().join("crds/generated")).expect("definitions") {
+    for file in fs::read_dir(source_root().join("crds/generated")).expect("definitions") {
         let text = fs::read_to_string(file.expect("an entry").path()).expect("a definition");
         let definition: Value = serde_saphyr::from_str(&text).expect("YAML");
         let kind = definition["spec"]["names"]["kind"]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-const PAGE: &str = "docs/protocol/conformance.md";
+const CONFORMANCE_PAGE: &str = "docs/protocol/conformance.md";
 
 fn read(path: &str) -> std::io::Result<String> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -13,17 +13,17 @@ fn read(path: &str) -> std::io::Result<String> {
 }
 
 fn page() -> String {
-    read(PAGE).expect("the page of this repository")
+    read(CONFORMANCE_PAGE).expect("the page of this repository")
 }
 
 /// Returns the cells of each table row under the level-two `heading`, without header and separator
 /// rows.
-fn rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
-    let mut inside = false;
+fn table_rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
+    let mut in_section = false;
     let mut table = Vec::new();
     for line in page.lines() {
         if let Some(found) = line.strip_prefix("## ") {
-            inside = found == heading;
+            in_section = found == heading;
         }
         let Some(cells) = line
             .strip_prefix("| ")
@@ -32,7 +32,7 @@ fn rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
             continue;
         };
         let cells: Vec<_> = cells.split(" | ").collect();
-        if inside && cells.last() != Some(&"Shown by") {
+        if in_section && cells.last() != Some(&"Shown by") {
             table.push(cells);
         }
     }
@@ -40,7 +40,7 @@ fn rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
 }
 
 /// Parses a "Shown by" cell into `(file, function)` pairs. Returns an empty list for "not yet".
-fn tests(cell: &str) -> Vec<(&str, &str)> {
+fn parse_test_references(cell: &str) -> Vec<(&str, &str)> {
     if cell == "not yet" {
         return Vec::new();
     }
@@ -59,11 +59,11 @@ fn tests(cell: &str) -> Vec<(&str, &str)> {
 fn has_test(source: &str, name: &str) -> bool {
     let declaration = format!("fn {name}(");
     let lines: Vec<&str> = source.lines().map(str::trim).collect();
-    lines.iter().enumerate().any(|(at, line)| {
+    lines.iter().enumerate().any(|(index, line)| {
         line.strip_prefix("async ")
             .unwrap_or(line)
             .starts_with(&declaration)
-            && lines[..at]
+            && lines[..index]
                 .iter()
                 .rev()
                 .take_while(|above| above.starts_with("#[") || above.starts_with("//"))
@@ -81,11 +81,15 @@ fn every_named_test_exists() {
         ("Private extensions", 2),
         ("Refused on purpose", 3),
     ] {
-        let table = rows(&page, heading);
+        let table = table_rows(&page, heading);
         assert!(!table.is_empty(), "no rows under '{heading}'");
         for row in table {
             assert_eq!(row.len(), columns, "cells of {row:?}");
-            for (file, name) in row.last().map(|cell| tests(cell)).unwrap_or_default() {
+            for (file, name) in row
+                .last()
+                .map(|cell| parse_test_references(cell))
+                .unwrap_or_default()
+            {
                 let source = sources
                     .entry(file)
                     .or_insert_with(|| read(file).unwrap_or_default());
@@ -97,17 +101,20 @@ fn every_named_test_exists() {
     }
     assert!(
         missing.is_empty(),
-        "{PAGE} names tests that do not exist: {missing:#?}"
+        "{CONFORMANCE_PAGE} names tests that do not exist: {missing:#?}"
     );
 }
 
 #[test]
-fn the_counts_are_right() {
+fn summary_line_matches_requirements_table() {
     let page = page();
-    let table = rows(&page, "Requirements");
+    let table = table_rows(&page, "Requirements");
     let shown = table
         .iter()
-        .filter(|row| row.last().is_some_and(|cell| !tests(cell).is_empty()))
+        .filter(|row| {
+            row.last()
+                .is_some_and(|cell| !parse_test_references(cell).is_empty())
+        })
         .count();
     let expected = format!(
         "{} requirements, {shown} shown, {} not yet.",
@@ -115,11 +122,11 @@ fn the_counts_are_right() {
         table.len() - shown
     );
     let counts = page.lines().last().unwrap_or_default();
-    assert_eq!(counts, expected, "the last line of {PAGE}");
+    assert_eq!(counts, expected, "the last line of {CONFORMANCE_PAGE}");
 }
 
 #[test]
-fn a_test_that_is_only_mentioned_or_only_a_function_does_not_count() {
+fn has_test_ignores_comments_and_plain_functions() {
     let source = "#[test]\nfn real() {}\n\nfn helper() {}\n// fn mentioned() {}\n#[test]\n#[ignore]\nfn slow() {}\n#[tokio::test]\nasync fn waiting() {}\nasync fn idle() {}\n";
     assert!(has_test(source, "real") && has_test(source, "slow"));
     assert!(has_test(source, "waiting") && !has_test(source, "idle"));

@@ -8,7 +8,7 @@ use std::process::Command as Program;
 use clap::{Command, CommandFactory};
 use e2e_exposition as exposition;
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .canonicalize()
@@ -16,9 +16,9 @@ fn root() -> PathBuf {
 }
 
 /// Returns the path and text of every Markdown file that Git does not ignore.
-fn pages() -> Vec<(PathBuf, String)> {
+fn markdown_pages() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
-        .current_dir(root())
+        .current_dir(repo_root())
         .args([
             "ls-files",
             "--cached",
@@ -31,7 +31,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     let listed = String::from_utf8(listed.stdout).expect("names");
     let pages: Vec<_> = listed
         .lines()
-        .map(|name| root().join(name))
+        .map(|name| repo_root().join(name))
         .filter(|path| path.is_file())
         .map(|path| {
             let text = fs::read_to_string(&path).expect("readable");
@@ -43,15 +43,15 @@ fn pages() -> Vec<(PathBuf, String)> {
 }
 
 /// Formats `path` relative to the repository root.
-fn short(path: &Path) -> String {
-    path.strip_prefix(root())
+fn relative_path(path: &Path) -> String {
+    path.strip_prefix(repo_root())
         .unwrap_or(path)
         .display()
         .to_string()
 }
 
 /// Returns the fenced `language` code blocks, each with the number of its first line.
-fn blocks(text: &str, language: &str) -> Vec<(usize, String)> {
+fn code_blocks(text: &str, language: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let mut open: Option<(String, usize, String)> = None;
     for (index, line) in text.lines().enumerate() {
@@ -59,10 +59,10 @@ fn blocks(text: &str, language: &str) -> Vec<(usize, String)> {
         match (&mut open, fence) {
             (None, Some(name)) => open = Some((name.trim().to_owned(), index + 2, String::new())),
             (Some(_), Some(_)) => {
-                if let Some((name, at, body)) = open.take()
+                if let Some((name, first_line, body)) = open.take()
                     && name == language
                 {
-                    found.push((at, body));
+                    found.push((first_line, body));
                 }
             }
             (Some((_, _, body)), None) => {
@@ -76,13 +76,13 @@ fn blocks(text: &str, language: &str) -> Vec<(usize, String)> {
 }
 
 /// Returns Markdown text without its code blocks and inline code.
-fn prose(text: &str) -> String {
-    let mut inside = false;
+fn strip_code(text: &str) -> String {
+    let mut in_code_block = false;
     let mut prose = String::new();
     for line in text.lines() {
         if line.trim_start().starts_with("```") {
-            inside = !inside;
-        } else if !inside {
+            in_code_block = !in_code_block;
+        } else if !in_code_block {
             prose.push_str(line);
             prose.push('\n');
         }
@@ -92,7 +92,7 @@ fn prose(text: &str) -> String {
 }
 
 fn links(text: &str) -> Vec<String> {
-    prose(text)
+    strip_code(text)
         .split("](")
         .skip(1)
         .filter_map(|rest| rest.split_once(')'))
@@ -118,9 +118,9 @@ fn anchors(text: &str) -> BTreeSet<String> {
 
 #[test]
 #[ignore = "needs git"]
-fn every_link_leads_somewhere() {
+fn all_relative_links_resolve() {
     let mut broken = Vec::new();
-    for (path, text) in pages() {
+    for (path, text) in markdown_pages() {
         for link in links(&text) {
             if link.contains("://") || link.starts_with("mailto:") {
                 continue;
@@ -132,11 +132,11 @@ fn every_link_leads_somewhere() {
                 path.parent().expect("a parent directory").join(file)
             };
             if !target.exists() {
-                broken.push(format!("{}: {link}", short(&path)));
+                broken.push(format!("{}: {link}", relative_path(&path)));
             } else if !anchor.is_empty() {
-                let there = fs::read_to_string(&target).expect("a page");
-                if !anchors(&there).contains(anchor) {
-                    broken.push(format!("{}: {link}: no such heading", short(&path)));
+                let target_text = fs::read_to_string(&target).expect("a page");
+                if !anchors(&target_text).contains(anchor) {
+                    broken.push(format!("{}: {link}: no such heading", relative_path(&path)));
                 }
             }
         }
@@ -146,29 +146,29 @@ fn every_link_leads_somewhere() {
 
 #[test]
 #[ignore = "needs git"]
-fn every_page_of_the_book_is_in_its_list() {
-    let docs = root().join("docs");
+fn summary_lists_every_book_page() {
+    let docs = repo_root().join("docs");
     let summary = fs::read_to_string(docs.join("SUMMARY.md")).expect("the list");
-    let named: BTreeSet<PathBuf> = links(&summary)
+    let listed_pages: BTreeSet<PathBuf> = links(&summary)
         .into_iter()
         .map(|link| docs.join(link))
         .collect();
-    for page in &named {
-        assert!(page.is_file(), "{} does not exist", short(page));
+    for page in &listed_pages {
+        assert!(page.is_file(), "{} does not exist", relative_path(page));
     }
-    for (path, _) in pages() {
-        let of_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md");
+    for (path, _) in markdown_pages() {
+        let in_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md");
         assert!(
-            !of_book || named.contains(&path),
+            !in_book || listed_pages.contains(&path),
             "{} is not in docs/SUMMARY.md",
-            short(&path)
+            relative_path(&path)
         );
     }
 }
 
 /// Returns the phrases that the "Words" table in CONTRIBUTING.md bans regardless of context.
-fn private_words() -> Vec<String> {
-    let page = fs::read_to_string(root().join("CONTRIBUTING.md")).expect("the rules");
+fn banned_phrases() -> Vec<String> {
+    let page = fs::read_to_string(repo_root().join("CONTRIBUTING.md")).expect("the rules");
     let (_, list) = page.split_once("\n## Words\n").expect("the list");
     let cells = list
         .lines()
@@ -183,14 +183,14 @@ fn private_words() -> Vec<String> {
 
 /// Returns the string literals of each source file. This covers log messages, the only output that
 /// no documentation page contains.
-fn said() -> Vec<(PathBuf, String)> {
+fn string_literals() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
-        .current_dir(root())
+        .current_dir(repo_root())
         .args(["ls-files", "*/src/*.rs"])
         .output()
         .expect("git");
     let listed = String::from_utf8(listed.stdout).expect("names");
-    let paths = listed.lines().map(|name| root().join(name));
+    let paths = listed.lines().map(|name| repo_root().join(name));
     let sources = paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)));
     let texts = sources.map(|(path, source)| {
         let lines = source.lines().map(str::trim_start);
@@ -203,14 +203,16 @@ fn said() -> Vec<(PathBuf, String)> {
 
 #[test]
 #[ignore = "needs git"]
-fn readers_find_the_words_that_they_know() {
-    let words = private_words();
+fn docs_and_messages_contain_no_banned_phrases() {
+    let words = banned_phrases();
     let mut found = Vec::new();
-    let pages = pages().into_iter().map(|(path, text)| (path, prose(&text)));
-    for (path, text) in pages.chain(said()) {
+    let pages = markdown_pages()
+        .into_iter()
+        .map(|(path, text)| (path, strip_code(&text)));
+    for (path, text) in pages.chain(string_literals()) {
         let text = text.replace('\n', " ").to_lowercase();
         let used = words.iter().filter(|word| text.contains(word.as_str()));
-        found.extend(used.map(|word| format!("{}: {word}", short(&path))));
+        found.extend(used.map(|word| format!("{}: {word}", relative_path(&path))));
     }
     assert_eq!(found, Vec::<String>::new());
 }
@@ -218,21 +220,21 @@ fn readers_find_the_words_that_they_know() {
 #[test]
 #[ignore = "needs git"]
 fn resources_in_pages_are_valid() {
-    let mut seen = 0;
-    for (path, text) in pages() {
-        for (line, block) in blocks(&text, "yaml") {
+    let mut checked = 0;
+    for (path, text) in markdown_pages() {
+        for (line, block) in code_blocks(&text, "yaml") {
             if block.contains("apiVersion: getvpn.dev/") {
-                let name = format!("{}:{line}", short(&path));
+                let name = format!("{}:{line}", relative_path(&path));
                 crds::load(&name, &block).unwrap_or_else(|errors| panic!("{errors}"));
-                seen += 1;
+                checked += 1;
             }
         }
     }
-    assert!(seen >= 5, "{seen} resources");
+    assert!(checked >= 5, "{checked} resources");
 }
 
 /// Returns the clap definition of each getvpn binary, with the command prefix that invokes it.
-fn programs() -> Vec<(&'static str, Command)> {
+fn cli_definitions() -> Vec<(&'static str, Command)> {
     vec![
         ("kubectl getvpn", kubectl_getvpn::cli::Arguments::command()),
         ("kubectl-getvpn", kubectl_getvpn::cli::Arguments::command()),
@@ -244,17 +246,17 @@ fn programs() -> Vec<(&'static str, Command)> {
 
 /// Finds the invocations of getvpn binaries in a shell line. Returns the clap definition and
 /// arguments of each invocation.
-fn commands(line: &str) -> Vec<(Command, Vec<String>)> {
+fn find_invocations(line: &str) -> Vec<(Command, Vec<String>)> {
     let mut found = Vec::new();
     let line = line.split(" #").next().unwrap_or_default();
     for part in line.split(['|', '&', ';', '>', '<', '(', ')', '`']) {
         let part = part.trim().trim_start_matches("$ ").trim_end_matches('"');
-        for (words, command) in programs() {
-            let Some(rest) = part.strip_prefix(words) else {
+        for (prefix, command) in cli_definitions() {
+            let Some(rest) = part.strip_prefix(prefix) else {
                 continue;
             };
             if rest.is_empty() || rest.starts_with(' ') {
-                let mut arguments = vec![words.to_owned()];
+                let mut arguments = vec![prefix.to_owned()];
                 arguments.extend(rest.split_whitespace().map(str::to_owned));
                 found.push((command, arguments));
             }
@@ -266,12 +268,12 @@ fn commands(line: &str) -> Vec<(Command, Vec<String>)> {
 #[test]
 #[ignore = "needs git"]
 fn commands_in_pages_are_accepted() {
-    let mut seen = 0;
-    for (path, text) in pages() {
-        for (line, block) in blocks(&text, "sh") {
-            for (command, arguments) in block.lines().flat_map(commands) {
-                seen += 1;
-                let shown = arguments.join(" ");
+    let mut checked = 0;
+    for (path, text) in markdown_pages() {
+        for (line, block) in code_blocks(&text, "sh") {
+            for (command, arguments) in block.lines().flat_map(find_invocations) {
+                checked += 1;
+                let command_line = arguments.join(" ");
                 let parsed = command.try_get_matches_from(arguments);
                 let accepted = match &parsed {
                     Ok(_) => true,
@@ -279,8 +281,8 @@ fn commands_in_pages_are_accepted() {
                 };
                 assert!(
                     accepted,
-                    "{}:{line}: {shown}: {}",
-                    short(&path),
+                    "{}:{line}: {command_line}: {}",
+                    relative_path(&path),
                     parsed
                         .err()
                         .map(|error| error.to_string())
@@ -289,30 +291,30 @@ fn commands_in_pages_are_accepted() {
             }
         }
     }
-    assert!(seen > 15, "{seen} commands");
+    assert!(checked > 15, "{checked} commands");
 }
 
 #[test]
 #[ignore = "needs git"]
-fn figures_in_pages_are_published() {
+fn metrics_in_pages_are_exported() {
     let all = [
         exposition::key_server(),
         exposition::member(),
         exposition::operator(),
     ];
-    let published: BTreeSet<String> = all
+    let exported: BTreeSet<String> = all
         .into_iter()
         .flat_map(|metrics| metrics.expect("metrics"))
         .flat_map(|(name, metric)| metric.series.into_iter().chain([name]))
         .collect();
     let mut unknown = Vec::new();
-    for (path, text) in pages() {
+    for (path, text) in markdown_pages() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         for word in words.filter(|word| word.starts_with("getvpn_")) {
             // Skip nftables table names, which share the `getvpn_` prefix.
             let table = word == "getvpn_" || word.ends_with("_services");
-            if !table && !published.contains(word) {
-                unknown.push(format!("{}: {word}", short(&path)));
+            if !table && !exported.contains(word) {
+                unknown.push(format!("{}: {word}", relative_path(&path)));
             }
         }
     }
@@ -321,7 +323,7 @@ fn figures_in_pages_are_published() {
 
 /// Names that Cisco GET VPN users search for: CISCO-GDOI-MIB notifications and syslog message
 /// mnemonics.
-const KNOWN_EVENTS: &[&str] = &[
+const CISCO_EVENT_NAMES: &[&str] = &[
     "cgmGdoiKeyServerNewRegistration",
     "cgmGdoiKeyServerRegistrationComplete",
     "cgmGdoiKeyServerRekeyPushed",
@@ -375,8 +377,8 @@ const KNOWN_EVENTS: &[&str] = &[
 ];
 
 #[test]
-fn every_event_has_its_row_and_every_known_event_of_get_vpn_is_found() {
-    let page = root().join("docs/reference/messages.md");
+fn messages_page_lists_every_message_code_and_cisco_event() {
+    let page = repo_root().join("docs/reference/messages.md");
     let page = fs::read_to_string(page).expect("the page of events");
     for messages in [
         keyserver::messages::ALL,
@@ -390,13 +392,13 @@ fn every_event_has_its_row_and_every_known_event_of_get_vpn_is_found() {
             assert!(page.contains(&row), "no table row starts with `{row}`");
         }
     }
-    for name in KNOWN_EVENTS {
+    for name in CISCO_EVENT_NAMES {
         assert!(page.contains(name), "messages.md does not mention {name}");
     }
 }
 
 #[test]
-fn events_and_conditions_that_messages_name_exist() {
+fn messages_reference_only_existing_events_and_conditions() {
     use operator_core::{association, conditions};
     use operator_core::{group_member::status as member, key_server::status as group};
     let mut known = BTreeSet::from([

@@ -11,10 +11,10 @@ use gikev2::Secret;
 use zeroize::Zeroizing;
 
 /// AES block size in bytes.
-pub const BLOCK: usize = 16;
+pub const BLOCK_LEN: usize = 16;
 
 /// An initialisation vector.
-pub type Iv = [u8; BLOCK];
+pub type Iv = [u8; BLOCK_LEN];
 
 /// Length of an AES key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,7 +30,7 @@ impl AesKeyLength {
     pub const BY_BITS: &'static [(u16, Self)] = &[(128, Self::Aes128), (256, Self::Aes256)];
 
     /// Returns the key length in bytes.
-    pub fn octets(self) -> usize {
+    pub fn byte_len(self) -> usize {
         match self {
             Self::Aes128 => 16,
             Self::Aes256 => 32,
@@ -52,7 +52,7 @@ impl CbcKey {
         self.0.as_bytes()
     }
 
-    fn unbound(&self) -> Result<UnboundCipherKey, Unspecified> {
+    fn unbound_key(&self) -> Result<UnboundCipherKey, Unspecified> {
         let algorithm = match self.0.len() {
             16 => &AES_128,
             _ => &AES_256,
@@ -63,31 +63,31 @@ impl CbcKey {
     /// Zero-pads `plaintext` to a multiple of the block size and encrypts it. Returns `None` if the
     /// crypto library fails.
     pub fn encrypt(&self, iv: &Iv, plaintext: &[u8]) -> Option<Vec<u8>> {
-        let length = plaintext.len().next_multiple_of(BLOCK);
-        let mut octets = Zeroizing::new(Vec::with_capacity(length));
-        octets.extend_from_slice(plaintext);
-        octets.resize(length, 0);
+        let length = plaintext.len().next_multiple_of(BLOCK_LEN);
+        let mut bytes = Zeroizing::new(Vec::with_capacity(length));
+        bytes.extend_from_slice(plaintext);
+        bytes.resize(length, 0);
         let context = EncryptionContext::Iv128(FixedLength::from(*iv));
-        let key = EncryptingKey::cbc(self.unbound().ok()?).ok()?;
-        key.less_safe_encrypt(&mut octets, context).ok()?;
-        Some(std::mem::take(&mut *octets))
+        let key = EncryptingKey::cbc(self.unbound_key().ok()?).ok()?;
+        key.less_safe_encrypt(&mut bytes, context).ok()?;
+        Some(std::mem::take(&mut *bytes))
     }
 
     /// Decrypts `ciphertext` without removing the padding. Returns `None` if the ciphertext is
     /// empty or not a multiple of the block size.
     pub fn decrypt(&self, iv: &Iv, ciphertext: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        if ciphertext.is_empty() || !ciphertext.len().is_multiple_of(BLOCK) {
+        if ciphertext.is_empty() || !ciphertext.len().is_multiple_of(BLOCK_LEN) {
             return None;
         }
-        let mut octets = Zeroizing::new(ciphertext.to_vec());
+        let mut bytes = Zeroizing::new(ciphertext.to_vec());
         let context = DecryptionContext::Iv128(FixedLength::from(*iv));
-        let key = DecryptingKey::cbc(self.unbound().ok()?).ok()?;
-        key.decrypt(&mut octets, context).ok()?;
-        Some(octets)
+        let key = DecryptingKey::cbc(self.unbound_key().ok()?).ok()?;
+        key.decrypt(&mut bytes, context).ok()?;
+        Some(bytes)
     }
 }
 
 /// Returns the last ciphertext block, which is the IV of the next message in the exchange.
 pub(crate) fn last_block(ciphertext: &[u8]) -> Option<Iv> {
-    ciphertext.last_chunk::<BLOCK>().copied()
+    ciphertext.last_chunk::<BLOCK_LEN>().copied()
 }

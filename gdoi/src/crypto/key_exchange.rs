@@ -5,7 +5,7 @@ use gikev2::crypto::key_exchange::{KeyExchangeError, PendingKeyExchange};
 use gikev2::wire::KeyExchangeMethod;
 use gikev2::{Entropy, Secret};
 
-use super::modp::{self, PrivateValue};
+use super::modp::{self, PrivateExponent};
 
 /// A Diffie-Hellman group. IKEv1 and IKEv2 use the same group numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,12 +27,12 @@ impl KeyExchangeGroup {
 
 /// The local ephemeral key pair of a Diffie-Hellman exchange.
 pub struct KeyExchange {
-    private: Private,
+    private: EphemeralKey,
     public: Vec<u8>,
 }
 
-enum Private {
-    Modp(PrivateValue),
+enum EphemeralKey {
+    Modp(PrivateExponent),
     Curve(Box<PendingKeyExchange>),
 }
 
@@ -47,17 +47,17 @@ impl KeyExchange {
     ) -> Result<Self, KeyExchangeError> {
         Ok(match group {
             KeyExchangeGroup::Modp2048 => {
-                let private = PrivateValue::new(entropy);
+                let private = PrivateExponent::new(entropy);
                 Self {
                     public: private.public_value(),
-                    private: Private::Modp(private),
+                    private: EphemeralKey::Modp(private),
                 }
             }
             KeyExchangeGroup::P256 => {
                 let private = PendingKeyExchange::new(group.method(), entropy)?;
                 Self {
                     public: private.public_value().to_vec(),
-                    private: Private::Curve(Box::new(private)),
+                    private: EphemeralKey::Curve(Box::new(private)),
                 }
             }
         })
@@ -75,12 +75,12 @@ impl KeyExchange {
     /// invalid.
     pub fn finish(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
-            Private::Curve(private) => private.finish(peer),
-            Private::Modp(private) => {
+            EphemeralKey::Curve(private) => private.finish(peer),
+            EphemeralKey::Modp(private) => {
                 let method = KeyExchangeGroup::Modp2048.method();
                 let peer = peer.try_into().map_err(|_| KeyExchangeError::Length {
                     method,
-                    expected: modp::LENGTH,
+                    expected: modp::MODULUS_LEN,
                     found: peer.len(),
                 })?;
                 let invalid = KeyExchangeError::InvalidPublicValue(method);

@@ -11,9 +11,9 @@ mod modp;
 mod signature;
 
 pub(crate) use cbc::last_block;
-pub use cbc::{AesKeyLength, BLOCK, CbcKey, Iv};
+pub use cbc::{AesKeyLength, BLOCK_LEN, CbcKey, Iv};
 pub use hash::HashAlgorithm;
 pub use key_exchange::{KeyExchange, KeyExchangeGroup};
 #[cfg(test)]
-pub(crate) use modp::known_power;
-pub use signature::{Encoding, SignatureError, SignatureForm, SigningKey, VerifyingKey};
+pub(crate) use modp::mod_pow_full_width;
+pub use signature::{DigestEncoding, SignatureError, SignatureFormat, SigningKey, VerifyingKey};

@@ -9,7 +9,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// Length of the prime in bytes. Public values and the shared secret are left-padded with zeros to
 /// this length.
-pub(super) const LENGTH: usize = 256;
+pub(super) const MODULUS_LEN: usize = 256;
 
 const PRIME: Odd<U2048> = Odd::<U2048>::from_be_hex(concat!(
     "FFFFFFFFFFFFFFFFC90FDAA22168C234C4C6628B80DC1CD129024E088A67CC74",
@@ -29,48 +29,48 @@ static MODULUS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
 
 /// A 256-bit private exponent. An exponent should have twice as many bits as the strength of the
 /// group, which RFC 3526 §8 estimates at 110 to 160 bits.
-pub(super) struct PrivateValue(Zeroizing<U256>);
+pub(super) struct PrivateExponent(Zeroizing<U256>);
 
-impl PrivateValue {
+impl PrivateExponent {
     pub(super) fn new(entropy: &mut dyn Entropy) -> Self {
-        let mut octets = Zeroizing::new([0; 32]);
-        entropy.fill(octets.as_mut());
+        let mut bytes = Zeroizing::new([0; 32]);
+        entropy.fill(bytes.as_mut());
         // Set the top bit. With a small exponent, the public value would be a plain power of two.
-        octets[0] |= 0x80;
-        Self(Zeroizing::new(U256::from_be_slice(octets.as_ref())))
+        bytes[0] |= 0x80;
+        Self(Zeroizing::new(U256::from_be_slice(bytes.as_ref())))
     }
 
     pub(super) fn public_value(&self) -> Vec<u8> {
-        power(&GENERATOR, &self.0).as_bytes().to_vec()
+        mod_pow(&GENERATOR, &self.0).as_bytes().to_vec()
     }
 
     /// Computes the shared secret. Returns `None` if the peer's public value is outside `2..=p-2`,
     /// which would make the secret predictable. Because p is a safe prime, no value in that range
     /// has a small order.
-    pub(super) fn agree(&self, peer: &[u8; LENGTH]) -> Option<Secret> {
+    pub(super) fn agree(&self, peer: &[u8; MODULUS_LEN]) -> Option<Secret> {
         let peer = U2048::from_be_slice(peer);
-        let greatest = PRIME.as_ref().wrapping_sub(&GENERATOR);
-        let valid = peer >= GENERATOR && peer <= greatest;
-        valid.then(|| power(&peer, &self.0))
+        let max_value = PRIME.as_ref().wrapping_sub(&GENERATOR);
+        let valid = peer >= GENERATOR && peer <= max_value;
+        valid.then(|| mod_pow(&peer, &self.0))
     }
 }
 
 /// Computes `base` to the power of `exponent` modulo the prime.
-fn power<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
+fn mod_pow<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
     let power = Zeroizing::new(FixedMontyForm::new(base, &MODULUS).pow(exponent));
     let power = Zeroizing::new(power.retrieve());
-    let mut octets = power.to_be_bytes();
-    let secret = Secret::from_slice(octets.as_ref());
-    octets.zeroize();
+    let mut bytes = power.to_be_bytes();
+    let secret = Secret::from_slice(bytes.as_ref());
+    bytes.zeroize();
     secret
 }
 
 /// Performs modular exponentiation with a 2048-bit exponent, as used by the peers in the captured
 /// test vectors. `base` defaults to the generator.
 #[cfg(test)]
-pub(crate) fn known_power(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
+pub(crate) fn mod_pow_full_width(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
     let base = base.map_or(GENERATOR, U2048::from_be_slice);
-    power(&base, &U2048::from_be_slice(exponent))
+    mod_pow(&base, &U2048::from_be_slice(exponent))
 }
 
 #[cfg(test)]
@@ -80,20 +80,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn public_values_that_give_the_secret_away_are_refused() {
-        let private = PrivateValue::new(&mut constant_entropy(0));
-        let value = |number: &U2048| -> [u8; LENGTH] {
+    fn rejects_degenerate_public_values() {
+        let private = PrivateExponent::new(&mut constant_entropy(0));
+        let value = |number: &U2048| -> [u8; MODULUS_LEN] {
             number.to_be_bytes().as_ref().try_into().expect("256 bytes")
         };
         let prime = *PRIME.as_ref();
-        for (refused, allowed) in [
+        for (rejected, allowed) in [
             (U2048::ZERO, GENERATOR),
             (U2048::ONE, prime.wrapping_sub(&GENERATOR)),
             (prime.wrapping_sub(&U2048::ONE), U2048::from_u8(3)),
             (prime, U2048::from_u8(4)),
             (U2048::MAX, U2048::from_u8(5)),
         ] {
-            assert!(private.agree(&value(&refused)).is_none());
+            assert!(private.agree(&value(&rejected)).is_none());
             assert!(private.agree(&value(&allowed)).is_some());
         }
     }

@@ -16,15 +16,15 @@ use rsa::traits::PublicKeyParts;
 use super::hash::HashAlgorithm;
 
 /// Minimum RSA modulus size in bits.
-const LEAST_BITS: usize = 2048;
+const MIN_RSA_BITS: usize = 2048;
 
 /// Maximum length of a SubjectPublicKeyInfo in bytes. This is more than enough for an 8192-bit RSA
 /// key.
-const MOST_OCTETS: usize = 2048;
+const MAX_SPKI_LEN: usize = 2048;
 
 /// Encoding of the hash inside an RSA signature.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Encoding {
+pub enum DigestEncoding {
     /// A DigestInfo, which holds the hash and its algorithm identifier (RFC 8017 §9.2).
     #[default]
     DigestInfo,
@@ -34,33 +34,33 @@ pub enum Encoding {
 
 /// Hash algorithm and digest encoding used to sign PUSH messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SignatureForm {
+pub struct SignatureFormat {
     /// Hash algorithm. SHA-1 is intended for routers that support nothing else.
     pub hash: HashAlgorithm,
     /// Encoding of the hash inside the signature.
-    pub encoding: Encoding,
+    pub encoding: DigestEncoding,
 }
 
-impl Default for SignatureForm {
+impl Default for SignatureFormat {
     fn default() -> Self {
         Self {
             hash: HashAlgorithm::Sha256,
-            encoding: Encoding::DigestInfo,
+            encoding: DigestEncoding::DigestInfo,
         }
     }
 }
 
-impl SignatureForm {
+impl SignatureFormat {
     /// Returns the PKCS #1 v1.5 padding scheme, including the DigestInfo prefix if the encoding has
     /// one.
     fn padding(self) -> Pkcs1v15Sign {
         let prefix: &[u8] = match (self.encoding, self.hash) {
-            (Encoding::BareHash, _) => &[],
-            (Encoding::DigestInfo, HashAlgorithm::Sha1) => &SHA1_PREFIX,
-            (Encoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_PREFIX,
+            (DigestEncoding::BareHash, _) => &[],
+            (DigestEncoding::DigestInfo, HashAlgorithm::Sha1) => &SHA1_PREFIX,
+            (DigestEncoding::DigestInfo, HashAlgorithm::Sha256) => &SHA256_PREFIX,
         };
         Pkcs1v15Sign {
-            hash_len: Some(self.hash.length()),
+            hash_len: Some(self.hash.output_len()),
             prefix: prefix.into(),
         }
     }
@@ -80,9 +80,9 @@ const SHA256_PREFIX: [u8; 19] = [
 pub enum SignatureError {
     /// The key is not a DER-encoded RSA key.
     #[error("a GDOI signing key must be a DER-encoded RSA key")]
-    Key,
+    InvalidKey,
     /// The key is too short.
-    #[error("the RSA key has {bits} bits, at least {LEAST_BITS} are needed")]
+    #[error("the RSA key has {bits} bits, at least {MIN_RSA_BITS} are needed")]
     WeakKey {
         /// Modulus size in bits.
         bits: usize,
@@ -95,7 +95,7 @@ pub enum SignatureError {
 /// An RSA private key and the signature format it produces.
 pub struct SigningKey {
     key: rsa::PrivateKey,
-    form: SignatureForm,
+    format: SignatureFormat,
     spki: Vec<u8>,
 }
 
@@ -104,19 +104,19 @@ impl SigningKey {
     ///
     /// # Errors
     /// [`SignatureError::InvalidKey`] or [`SignatureError::WeakKey`].
-    pub fn from_der(der: &[u8], form: SignatureForm) -> Result<Self, SignatureError> {
+    pub fn from_der(der: &[u8], format: SignatureFormat) -> Result<Self, SignatureError> {
         let key = rsa::PrivateKey::from_pkcs8_der(der)
             .or_else(|_| rsa::PrivateKey::from_pkcs1_der(der).map_err(drop))
-            .map_err(|()| SignatureError::Key)?;
-        check_length(key.size())?;
+            .map_err(|()| SignatureError::InvalidKey)?;
+        check_key_size(key.size())?;
         let spki = key.to_public_key().to_public_key_der();
-        let spki = spki.map_err(|_| SignatureError::Key)?.into_vec();
-        Ok(Self { key, form, spki })
+        let spki = spki.map_err(|_| SignatureError::InvalidKey)?.into_vec();
+        Ok(Self { key, format, spki })
     }
 
     /// Returns the signature format of this key.
-    pub fn form(&self) -> SignatureForm {
-        self.form
+    pub fn format(&self) -> SignatureFormat {
+        self.format
     }
 
     /// Returns the signature length in bytes.
@@ -139,26 +139,30 @@ impl SigningKey {
         parts: &[&[u8]],
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, SignatureError> {
-        let hash = self.form.hash.digest(parts);
+        let hash = self.format.hash.digest(parts);
         self.key
-            .sign_with_rng(&mut Random(entropy), self.form.padding(), hash.as_ref())
+            .sign_with_rng(
+                &mut RngAdapter(entropy),
+                self.format.padding(),
+                hash.as_ref(),
+            )
             .map_err(|_| SignatureError::Signing)
     }
 
     /// Signs HASH_I or HASH_R without a DigestInfo, regardless of the configured format
     /// (RFC 2409 §5.1).
-    pub(crate) fn sign_proof(
+    pub(crate) fn sign_auth_hash(
         &self,
-        proof: &[u8],
+        auth_hash: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, SignatureError> {
         self.key
-            .sign_with_rng(&mut Random(entropy), unprefixed(), proof)
+            .sign_with_rng(&mut RngAdapter(entropy), unprefixed_padding(), auth_hash)
             .map_err(|_| SignatureError::Signing)
     }
 }
 
-fn unprefixed() -> Pkcs1v15Sign {
+fn unprefixed_padding() -> Pkcs1v15Sign {
     Pkcs1v15Sign {
         hash_len: None,
         prefix: Box::default(),
@@ -166,21 +170,21 @@ fn unprefixed() -> Pkcs1v15Sign {
 }
 
 /// Adapter from the caller's entropy source to the RNG traits of the `rsa` crate.
-struct Random<'a>(&'a mut dyn Entropy);
+struct RngAdapter<'a>(&'a mut dyn Entropy);
 
-impl TryRng for Random<'_> {
+impl TryRng for RngAdapter<'_> {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        let mut octets = [0; 4];
-        self.0.fill(&mut octets);
-        Ok(u32::from_be_bytes(octets))
+        let mut bytes = [0; 4];
+        self.0.fill(&mut bytes);
+        Ok(u32::from_be_bytes(bytes))
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        let mut octets = [0; 8];
-        self.0.fill(&mut octets);
-        Ok(u64::from_be_bytes(octets))
+        let mut bytes = [0; 8];
+        self.0.fill(&mut bytes);
+        Ok(u64::from_be_bytes(bytes))
     }
 
     fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
@@ -189,11 +193,11 @@ impl TryRng for Random<'_> {
     }
 }
 
-impl TryCryptoRng for Random<'_> {}
+impl TryCryptoRng for RngAdapter<'_> {}
 
-fn check_length(octets: usize) -> Result<(), SignatureError> {
-    let bits = octets * 8;
-    if bits < LEAST_BITS {
+fn check_key_size(bytes: usize) -> Result<(), SignatureError> {
+    let bits = bytes * 8;
+    if bits < MIN_RSA_BITS {
         return Err(SignatureError::WeakKey { bits });
     }
     Ok(())
@@ -209,26 +213,29 @@ impl VerifyingKey {
     /// # Errors
     /// [`SignatureError::InvalidKey`] or [`SignatureError::WeakKey`].
     pub fn from_spki(der: &[u8]) -> Result<Self, SignatureError> {
-        if der.len() > MOST_OCTETS {
-            return Err(SignatureError::Key);
+        if der.len() > MAX_SPKI_LEN {
+            return Err(SignatureError::InvalidKey);
         }
-        let key = rsa::PublicKey::from_public_key_der(der).map_err(|_| SignatureError::Key)?;
-        check_length(key.size())?;
+        let key =
+            rsa::PublicKey::from_public_key_der(der).map_err(|_| SignatureError::InvalidKey)?;
+        check_key_size(key.size())?;
         Ok(Self(key))
     }
 
     /// Returns whether `signature` is a valid signature over HASH_I or HASH_R.
-    pub(crate) fn verifies_proof(&self, proof: &[u8], signature: &[u8]) -> bool {
-        self.0.verify(unprefixed(), proof, signature).is_ok()
+    pub(crate) fn verify_auth_hash(&self, auth_hash: &[u8], signature: &[u8]) -> bool {
+        self.0
+            .verify(unprefixed_padding(), auth_hash, signature)
+            .is_ok()
     }
 
     /// Returns whether `signature` is valid for the concatenation of `parts`.
-    pub fn verifies(&self, hash: HashAlgorithm, parts: &[&[u8]], signature: &[u8]) -> bool {
+    pub fn verify(&self, hash: HashAlgorithm, parts: &[&[u8]], signature: &[u8]) -> bool {
         let digest = hash.digest(parts);
-        [Encoding::DigestInfo, Encoding::BareHash]
+        [DigestEncoding::DigestInfo, DigestEncoding::BareHash]
             .into_iter()
             .any(|encoding| {
-                let padding = SignatureForm { hash, encoding }.padding();
+                let padding = SignatureFormat { hash, encoding }.padding();
                 self.0.verify(padding, digest.as_ref(), signature).is_ok()
             })
     }

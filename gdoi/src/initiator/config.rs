@@ -4,7 +4,7 @@ use gikev2::Secret;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
 use gikev2::wire::Identification;
 
-use crate::phase1::{Credentials, Method, Proposal};
+use crate::phase1::{AuthMethod, Credentials, Proposal};
 
 /// Configuration of an [`super::Initiator`].
 pub struct Config {
@@ -68,10 +68,10 @@ impl Config {
         }
     }
 
-    pub(super) fn method(&self) -> Method {
+    pub(super) fn auth_method(&self) -> AuthMethod {
         match self.certificate {
-            Some(_) => Method::Signature,
-            None => Method::PreSharedKey,
+            Some(_) => AuthMethod::Signature,
+            None => AuthMethod::PreSharedKey,
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Events and errors reported by the initiator.
 
-use crate::phase1::ProofError;
+use crate::phase1::CertificateAuthError;
 use crate::registration::Registration;
-use crate::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic, WireError};
+use crate::wire::{ExchangeType, GroupPolicy, NotifyType, TekSelector, WireError};
 
 /// An event that the initiator reports to its caller.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub enum Event {
     /// SA remains established.
     Registered(Box<Registration>),
     /// The authenticated key server rejected the registration. The phase 1 SA remains established.
-    Refused(NotifyType),
+    Rejected(NotifyType),
     /// The attempt failed and the initiator is closed.
     Failed(InitiatorError),
     /// The phase 1 SA expired or was deleted by the key server. Completed registrations remain
@@ -27,25 +27,25 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorError {
     /// The key server did not respond after all retransmissions.
-    #[error("no answer from the key server ({exchange}, message {message}){}{}", hint(*exchange, *message), said(*notified))]
-    NoAnswer {
+    #[error("no answer from the key server ({exchange}, message {message}){}{}", timeout_hint(*exchange, *message), format_error_notify(*error_notify))]
+    NoResponse {
         /// Exchange that timed out.
         exchange: ExchangeType,
         /// Number of the unanswered message within the exchange.
         message: u8,
         /// Unauthenticated error notification received while waiting, if any.
-        notified: Option<NotifyType>,
+        error_notify: Option<NotifyType>,
     },
     /// Certificate authentication of the key server failed.
     #[error("failed to authenticate the key server: {0}")]
-    KeyServerProof(ProofError),
+    KeyServerAuth(CertificateAuthError),
     /// The group policy is unusable. The second field lists the traffic that the policy requires to
     /// be protected.
     #[error("the policy of the group cannot be used: {0}")]
-    Policy(#[source] WireError, Vec<Traffic>),
+    InvalidPolicy(#[source] WireError, Vec<TekSelector>),
     /// The keys are malformed or do not match the policy.
     #[error("the keys of the group cannot be used: {0}")]
-    Keys(String),
+    InvalidKeys(String),
     /// No request can be built from the configuration.
     #[error("the configuration cannot be used: {0}")]
     Configuration(&'static str),
@@ -53,7 +53,7 @@ pub enum InitiatorError {
 
 /// Returns the likely causes of a timeout. Key servers drop failed requests silently, so the only
 /// clue is which message got no response.
-fn hint(exchange: ExchangeType, message: u8) -> &'static str {
+fn timeout_hint(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {
             ": it is unreachable, has no pre-shared key for our address, or accepts none of our algorithms"
@@ -66,7 +66,7 @@ fn hint(exchange: ExchangeType, message: u8) -> &'static str {
     }
 }
 
-fn said(notified: Option<NotifyType>) -> String {
+fn format_error_notify(notified: Option<NotifyType>) -> String {
     notified.map_or_else(String::new, |notified| {
         format!("; received notification {notified}")
     })

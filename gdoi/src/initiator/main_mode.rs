@@ -3,39 +3,41 @@
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gikev2::wire::{Identification, IkeSpi};
 
-use super::{Association, Initiator, InitiatorError, State, Turn};
+use super::{EstablishedSa, ExchangeContext, Initiator, InitiatorError, State};
 use crate::crypto::{Iv, KeyExchange};
-use crate::phase1::keys::{Exchanged, Keys, Role};
-use crate::phase1::main_mode::{clear_payloads, exchange_payloads, proof_message, read_proof};
-use crate::phase1::nat::{self, Discovery};
-use crate::phase1::{self, Method, NONCE_LENGTH, Phase1, ProofError, Proposal};
-use crate::wire::{Chain, Cookies, ExchangeType, Header, PayloadType, Phase1Offer, Writer};
+use crate::phase1::keys::{Phase1Keys, Role, Transcript};
+use crate::phase1::main_mode::{
+    build_psk_auth, key_exchange_payloads, parse_unencrypted_payloads, verify_psk_auth,
+};
+use crate::phase1::nat::{self, NatDiscovery};
+use crate::phase1::{self, AuthMethod, CertificateAuthError, NONCE_LENGTH, Phase1Sa, Proposal};
+use crate::wire::{Cookies, ExchangeType, Header, PayloadChain, PayloadType, Phase1Offer, Writer};
 
 /// Main mode state, named after the last message sent.
-pub(super) enum MainMode {
+pub(super) enum MainModeState {
     /// Message 1 was sent. `offer` is the body of its SA payload.
-    Proposing { offer: Vec<u8> },
+    Proposal { offer: Vec<u8> },
     /// Message 3 (KE and nonce) was sent.
-    Exchanging(Box<Exchanging>),
+    KeyExchange(Box<KeyExchangeState>),
     /// Message 5 (identity and authentication) was sent.
-    Proving(Box<Proving>),
+    Auth(Box<AuthState>),
 }
 
 /// State needed to process main mode message 4.
-pub(super) struct Exchanging {
+pub(super) struct KeyExchangeState {
     offer: Vec<u8>,
     proposal: Proposal,
     key_exchange: KeyExchange,
     nonce: Vec<u8>,
     /// NAT detection state. Present if both peers support NAT traversal.
-    discovery: Option<Discovery>,
+    discovery: Option<NatDiscovery>,
 }
 
 /// State needed to process main mode message 6.
-pub(super) struct Proving {
+pub(super) struct AuthState {
     proposal: Proposal,
-    keys: Keys,
-    exchanged: Exchanged,
+    keys: Phase1Keys,
+    transcript: Transcript,
     iv: Iv,
 }
 
@@ -43,31 +45,31 @@ const EXCHANGE: ExchangeType = ExchangeType::MAIN_MODE;
 
 impl Initiator {
     /// Sends main mode message 1, which carries the proposals.
-    pub(super) fn open(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn send_proposals(&mut self, cx: &mut ExchangeContext<'_>) {
         if self.config.proposals.is_empty() {
             let error = InitiatorError::Configuration("no algorithms for phase 1");
-            return self.fail(turn, error);
+            return self.fail(cx, error);
         }
         let mut body = Writer::new();
-        let offer = phase1::offer(
+        let offer = phase1::build_offer(
             &self.config.proposals,
-            self.config.method(),
+            self.config.auth_method(),
             self.config.lifetime_seconds,
         );
         let written = offer.and_then(|offer| offer.write(&mut body));
         let message = written.and_then(|()| {
-            let mut chain = Chain::new();
-            chain.push_octets(PayloadType::SECURITY_ASSOCIATION, body.octets())?;
+            let mut chain = PayloadChain::new();
+            chain.push_bytes(PayloadType::SECURITY_ASSOCIATION, body.as_bytes())?;
             phase1::push_vendor_ids(&mut chain, self.config.nat_traversal_port.is_some())?;
-            self.clear_header().write_clear(&chain)
+            self.unencrypted_header().write_unencrypted(&chain)
         });
-        self.state = State::Opening(MainMode::Proposing {
-            offer: body.octets().to_vec(),
+        self.state = State::MainMode(MainModeState::Proposal {
+            offer: body.as_bytes().to_vec(),
         });
-        self.send(turn, EXCHANGE, 1, message);
+        self.send_request(cx, EXCHANGE, 1, message);
     }
 
-    fn clear_header(&self) -> Header {
+    fn unencrypted_header(&self) -> Header {
         Header {
             cookies: self.cookies,
             next_payload: PayloadType::NONE,
@@ -81,40 +83,46 @@ impl Initiator {
     /// earlier messages.
     pub(super) fn handle_main_mode(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         header: &Header,
         message: &[u8],
     ) {
-        let known = self.cookies.responder;
-        if header.message_id != 0 || (known != IkeSpi::ZERO && header.cookies.responder != known) {
+        let responder_cookie = self.cookies.responder;
+        if header.message_id != 0
+            || (responder_cookie != IkeSpi::ZERO && header.cookies.responder != responder_cookie)
+        {
             return;
         }
         match std::mem::replace(&mut self.state, State::Closed) {
-            State::Opening(MainMode::Proposing { offer }) => {
-                self.state = match self.read_choice(header, message) {
-                    Some(choice) => return self.exchange(turn, header.cookies, offer, choice),
-                    None => State::Opening(MainMode::Proposing { offer }),
+            State::MainMode(MainModeState::Proposal { offer }) => {
+                self.state = match self.parse_selected_proposal(header, message) {
+                    Some(choice) => {
+                        return self.send_key_exchange(cx, header.cookies, offer, choice);
+                    }
+                    None => State::MainMode(MainModeState::Proposal { offer }),
                 };
             }
-            State::Opening(MainMode::Exchanging(exchanging)) => {
-                self.state = match self.read_exchange(&exchanging, header, message) {
-                    Some((proving, nat)) => return self.prove(turn, proving, nat),
-                    None => State::Opening(MainMode::Exchanging(exchanging)),
+            State::MainMode(MainModeState::KeyExchange(ke_state)) => {
+                self.state = match self.process_key_exchange(&ke_state, header, message) {
+                    Some((auth_state, nat)) => return self.send_auth(cx, auth_state, nat),
+                    None => State::MainMode(MainModeState::KeyExchange(ke_state)),
                 };
             }
-            State::Opening(MainMode::Proving(proving)) => {
-                let Some((peer, last)) = self.read_proof(&proving, header, message) else {
-                    self.state = State::Opening(MainMode::Proving(proving));
+            State::MainMode(MainModeState::Auth(auth_state)) => {
+                let Some((peer, last_block)) =
+                    self.authenticate_key_server(&auth_state, header, message)
+                else {
+                    self.state = State::MainMode(MainModeState::Auth(auth_state));
                     return;
                 };
                 self.outstanding = None;
-                self.state = State::Established(Box::new(Association {
-                    phase1: Phase1::new(proving.keys.protection, last, peer),
-                    proposal: proving.proposal,
-                    end: self.end_of_phase1(turn.now),
+                self.state = State::Established(Box::new(EstablishedSa {
+                    phase1: Phase1Sa::new(auth_state.keys.protection, last_block, peer),
+                    proposal: auth_state.proposal,
+                    expires_at: self.phase1_expiry(cx.now),
                     pull: None,
                 }));
-                self.register(turn.now, self.config.group.clone(), turn.entropy);
+                self.register(cx.now, self.config.group.clone(), cx.entropy);
             }
             other => self.state = other,
         }
@@ -122,94 +130,105 @@ impl Initiator {
 
     /// Parses message 2. Returns the selected proposal and whether both peers support NAT
     /// traversal.
-    fn read_choice(&self, header: &Header, message: &[u8]) -> Option<(Proposal, bool)> {
+    fn parse_selected_proposal(&self, header: &Header, message: &[u8]) -> Option<(Proposal, bool)> {
         if header.cookies.responder == IkeSpi::ZERO {
             return None;
         }
-        let payloads = clear_payloads(header, message).ok()?;
-        let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION).ok()?;
-        let answer = Phase1Offer::parse(&payload).ok()?;
-        let (proposal, _) = phase1::choose(&answer, &self.config.proposals, self.config.method())?;
-        let traverses = self.config.nat_traversal_port.is_some() && nat::is_announced(&payloads);
-        Some((proposal, traverses))
+        let payloads = parse_unencrypted_payloads(header, message).ok()?;
+        let payload = payloads
+            .exactly_one(PayloadType::SECURITY_ASSOCIATION)
+            .ok()?;
+        let response = Phase1Offer::parse(&payload).ok()?;
+        let (proposal, _) =
+            phase1::select_proposal(&response, &self.config.proposals, self.config.auth_method())?;
+        let nat_traversal =
+            self.config.nat_traversal_port.is_some() && nat::has_vendor_id(&payloads);
+        Some((proposal, nat_traversal))
     }
 
     /// Sends main mode message 3, which carries the KE and nonce payloads.
-    fn exchange(
+    fn send_key_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         cookies: Cookies,
         offer: Vec<u8>,
-        (proposal, traverses): (Proposal, bool),
+        (proposal, nat_traversal): (Proposal, bool),
     ) {
         self.cookies = cookies;
-        let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
+        let Ok(key_exchange) = KeyExchange::new(proposal.group, cx.entropy) else {
             let error =
                 InitiatorError::Configuration("failed to generate a Diffie-Hellman private key");
-            return self.fail(turn, error);
+            return self.fail(cx, error);
         };
         let mut nonce = vec![0; NONCE_LENGTH];
-        turn.entropy.fill(&mut nonce);
-        let discovery = traverses.then_some(Discovery {
+        cx.entropy.fill(&mut nonce);
+        let discovery = nat_traversal.then_some(NatDiscovery {
             hash: proposal.hash,
             cookies,
             local: self.local,
             remote: self.remote,
         });
-        let message = exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
-            .and_then(|chain| self.clear_header().write_clear(&chain));
-        self.state = State::Opening(MainMode::Exchanging(Box::new(Exchanging {
+        let message =
+            key_exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
+                .and_then(|chain| self.unencrypted_header().write_unencrypted(&chain));
+        self.state = State::MainMode(MainModeState::KeyExchange(Box::new(KeyExchangeState {
             offer,
             proposal,
             key_exchange,
             nonce,
             discovery,
         })));
-        self.send(turn, EXCHANGE, 3, message);
+        self.send_request(cx, EXCHANGE, 3, message);
     }
 
     /// Parses message 4, derives the phase 1 keys and performs NAT detection.
-    fn read_exchange(
+    fn process_key_exchange(
         &self,
-        exchanging: &Exchanging,
+        ke_state: &KeyExchangeState,
         header: &Header,
         message: &[u8],
-    ) -> Option<(Proving, nat::Found)> {
-        let payloads = clear_payloads(header, message).ok()?;
-        let public = payloads.one(PayloadType::KEY_EXCHANGE).ok()?.body();
-        let nonce = phase1::nonce(&payloads).ok()?;
-        let key_exchange = &exchanging.key_exchange;
+    ) -> Option<(AuthState, nat::NatDetection)> {
+        let payloads = parse_unencrypted_payloads(header, message).ok()?;
+        let public = payloads.exactly_one(PayloadType::KEY_EXCHANGE).ok()?.body();
+        let nonce = phase1::parse_nonce(&payloads).ok()?;
+        let key_exchange = &ke_state.key_exchange;
         let shared = key_exchange.finish(public).ok()?;
-        let exchanged = Exchanged {
+        let transcript = Transcript {
             cookies: self.cookies,
-            offer: exchanging.offer.clone(),
-            public: [key_exchange.public_value().to_vec(), public.to_vec()],
-            nonces: [exchanging.nonce.clone(), nonce.to_vec()],
+            offer: ke_state.offer.clone(),
+            public_values: [key_exchange.public_value().to_vec(), public.to_vec()],
+            nonces: [ke_state.nonce.clone(), nonce.to_vec()],
         };
-        let keys = Keys::new(
-            exchanging.proposal,
-            (self.config.method() == Method::PreSharedKey).then_some(&self.config.pre_shared_key),
+        let keys = Phase1Keys::new(
+            ke_state.proposal,
+            (self.config.auth_method() == AuthMethod::PreSharedKey)
+                .then_some(&self.config.pre_shared_key),
             &shared,
-            &exchanged,
+            &transcript,
         )?;
-        let iv = keys.first_iv(&exchanged);
-        let proving = Proving {
-            proposal: exchanging.proposal,
+        let iv = keys.first_iv(&transcript);
+        let auth_state = AuthState {
+            proposal: ke_state.proposal,
             keys,
-            exchanged,
+            transcript,
             iv,
         };
-        let discovery = exchanging.discovery.as_ref();
-        let nat = discovery.map(|it| it.compare(&payloads));
-        Some((proving, nat.unwrap_or_default()))
+        let discovery = ke_state.discovery.as_ref();
+        let nat = discovery.map(|it| it.detect(&payloads));
+        Some((auth_state, nat.unwrap_or_default()))
     }
 
     /// Sends main mode message 5. If a NAT was detected, switches to the NAT traversal ports first
     /// (RFC 3947 §4).
-    fn prove(&mut self, turn: &mut Turn<'_>, mut proving: Proving, nat: nat::Found) {
+    fn send_auth(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        mut auth_state: AuthState,
+        nat: nat::NatDetection,
+    ) {
         self.nat = nat;
         if let Some(port) = self.config.nat_traversal_port
-            && nat.any()
+            && nat.nat_detected()
         {
             self.local.set_port(port);
             self.remote.set_port(NAT_TRAVERSAL_PORT);
@@ -217,52 +236,53 @@ impl Initiator {
         let identity = self.config.identity.clone();
         let identity =
             identity.unwrap_or_else(|| Identification::address(self.local.ip().to_canonical()));
-        let (keys, exchanged) = (&proving.keys, &proving.exchanged);
+        let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
         let message = match &self.config.certificate {
-            None => proof_message(keys, Role::Initiator, exchanged, &identity, proving.iv),
-            Some(own) => own
-                .prove(keys, Role::Initiator, exchanged, turn.entropy)
-                .and_then(|chain| keys.protection.seal(EXCHANGE, 0, proving.iv, &chain)),
+            None => build_psk_auth(keys, Role::Initiator, transcript, &identity, auth_state.iv),
+            Some(credentials) => credentials
+                .build_auth_payloads(keys, Role::Initiator, transcript, cx.entropy)
+                .and_then(|chain| keys.protection.seal(EXCHANGE, 0, auth_state.iv, &chain)),
         };
         let message = message.map(|(message, iv)| {
-            proving.iv = iv;
+            auth_state.iv = iv;
             message
         });
-        self.state = State::Opening(MainMode::Proving(Box::new(proving)));
-        self.send(turn, EXCHANGE, 5, message);
+        self.state = State::MainMode(MainModeState::Auth(Box::new(auth_state)));
+        self.send_request(cx, EXCHANGE, 5, message);
     }
 
     /// Verifies message 6. Returns the key server's identity and the next IV if authentication
     /// succeeds and the identity is an expected one.
-    fn read_proof(
+    fn authenticate_key_server(
         &mut self,
-        proving: &Proving,
+        auth_state: &AuthState,
         header: &Header,
         message: &[u8],
     ) -> Option<(Identification, Iv)> {
-        let (keys, exchanged, iv) = (&proving.keys, &proving.exchanged, proving.iv);
-        let named = |identity: &Identification| {
-            phase1::is_address_of(identity, self.remote.ip())
+        let (keys, transcript, iv) = (&auth_state.keys, &auth_state.transcript, auth_state.iv);
+        let is_expected_identity = |identity: &Identification| {
+            phase1::identity_matches_address(identity, self.remote.ip())
                 || self.config.key_server_identities.contains(identity)
         };
-        let Some(own) = &self.config.certificate else {
-            let (identity, last) =
-                read_proof(keys, Role::Responder, exchanged, iv, header, message).ok()??;
+        let Some(credentials) = &self.config.certificate else {
+            let (identity, last_block) =
+                verify_psk_auth(keys, Role::Responder, transcript, iv, header, message).ok()??;
             // A key server behind a NAT identifies itself by a private address that the member does
             // not know. Accept it, because the pre-shared key is bound to the configured address.
-            let translated = self.nat.peer && identity.is_address();
-            return (named(&identity) || translated).then_some((identity, last));
+            let peer_behind_nat = self.nat.peer_behind_nat && identity.is_address();
+            return (is_expected_identity(&identity) || peer_behind_nat)
+                .then_some((identity, last_block));
         };
-        let opened = keys.protection.open(header, iv, message)?;
-        let payloads = opened.payloads().ok()?;
+        let decrypted = keys.protection.open(header, iv, message)?;
+        let payloads = decrypted.payloads().ok()?;
         let unix_time = self.config.unix_time;
-        let proven = own.verify(keys, Role::Responder, exchanged, &payloads, unix_time);
+        let verified = credentials.verify(keys, Role::Responder, transcript, &payloads, unix_time);
         // Check the identity as well, because members hold certificates from the same CA.
-        let proven = proven.and_then(|(identity, _)| match named(&identity) {
+        let verified = verified.and_then(|(identity, _)| match is_expected_identity(&identity) {
             true => Ok(identity),
-            false => Err(ProofError::Identity(identity)),
+            false => Err(CertificateAuthError::UnexpectedIdentity(identity)),
         });
-        self.refused_proof = proven.as_ref().err().cloned();
-        Some((proven.ok()?, opened.next_iv))
+        self.auth_error = verified.as_ref().err().cloned();
+        Some((verified.ok()?, decrypted.next_iv))
     }
 }

@@ -16,21 +16,21 @@ pub use crate::registration::Registration;
 pub use config::Config;
 pub use event::{Event, InitiatorError};
 
-use gikev2::exchange::Turn;
-use gikev2::exchange::datagram::{with_marker, without_marker};
-use gikev2::exchange::retransmit::{Due, Outstanding};
+use gikev2::exchange::ExchangeContext;
+use gikev2::exchange::datagram::{add_non_esp_marker, strip_non_esp_marker};
+use gikev2::exchange::retransmit::{OutstandingRequest, RetransmitAction};
 use gikev2::wire::{IkeSpi, WriteError};
 use gikev2::{Entropy, Transmit};
 
-use crate::phase1::main_mode::clear_payloads;
-use crate::phase1::{Phase1, ProofError, Proposal, Said, nat};
+use crate::phase1::main_mode::parse_unencrypted_payloads;
+use crate::phase1::{CertificateAuthError, Informational, Phase1Sa, Proposal, nat};
 use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, PayloadType};
 
-use main_mode::MainMode;
-use pull::{Pull, Step};
+use main_mode::MainModeState;
+use pull::{PullExchange, PullState};
 
 /// Lowest status notify type. Smaller values are errors (RFC 2408 §3.14.1).
-const FIRST_STATUS: NotifyType = NotifyType(16_384);
+const FIRST_STATUS_TYPE: NotifyType = NotifyType(16_384);
 
 /// State machine for one registration attempt and the resulting phase 1 SA.
 pub struct Initiator {
@@ -39,13 +39,13 @@ pub struct Initiator {
     remote: SocketAddr,
     cookies: Cookies,
     state: State,
-    outstanding: Option<Asked>,
+    outstanding: Option<PendingRequest>,
     /// Error type from an unauthenticated notification. Used only in error messages.
-    notified: Option<NotifyType>,
-    nat: nat::Found,
+    unauthenticated_error: Option<NotifyType>,
+    nat: nat::NatDetection,
     /// Reason why the most recent message 6 failed authentication. That message may have been
     /// forged, so the initiator keeps waiting for a valid one.
-    refused_proof: Option<ProofError>,
+    auth_error: Option<CertificateAuthError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
@@ -53,29 +53,29 @@ pub struct Initiator {
 /// State of a registration attempt.
 enum State {
     /// Main mode is in progress.
-    Opening(MainMode),
+    MainMode(MainModeState),
     /// The phase 1 SA is established.
-    Established(Box<Association>),
+    Established(Box<EstablishedSa>),
     /// The attempt has ended. This state is final.
     Closed,
 }
 
 /// State of the initiator after main mode has completed.
-struct Association {
-    phase1: Phase1,
+struct EstablishedSa {
+    phase1: Phase1Sa,
     /// Proposal selected by the key server.
     proposal: Proposal,
     /// Expiry time of the phase 1 SA.
-    end: Instant,
-    pull: Option<Pull>,
+    expires_at: Instant,
+    pull: Option<PullExchange>,
 }
 
 /// A request that awaits its response. It is retransmitted unchanged, with backoff.
-struct Asked {
+struct PendingRequest {
     exchange: ExchangeType,
     /// Message number within the exchange, starting at 1.
     number: u8,
-    outstanding: Outstanding,
+    outstanding: OutstandingRequest,
 }
 
 impl Initiator {
@@ -102,13 +102,13 @@ impl Initiator {
             },
             state: State::Closed,
             outstanding: None,
-            notified: None,
-            nat: nat::Found::default(),
-            refused_proof: None,
+            unauthenticated_error: None,
+            nat: nat::NatDetection::default(),
+            auth_error: None,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
         };
-        initiator.open(&mut Turn { now, entropy });
+        initiator.send_proposals(&mut ExchangeContext { now, entropy });
         initiator
     }
 
@@ -127,7 +127,7 @@ impl Initiator {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some(message) = without_marker(local, remote, datagram) else {
+        let Some(message) = strip_non_esp_marker(local, remote, datagram) else {
             return;
         };
         let Ok(header) = Header::parse(message) else {
@@ -136,11 +136,11 @@ impl Initiator {
         if header.cookies.initiator != self.cookies.initiator || remote.ip() != self.remote.ip() {
             return;
         }
-        let mut turn = Turn { now, entropy };
+        let mut cx = ExchangeContext { now, entropy };
         match header.exchange {
-            ExchangeType::MAIN_MODE => self.handle_main_mode(&mut turn, &header, message),
-            ExchangeType::INFORMATIONAL => self.handle_informational(&mut turn, &header, message),
-            ExchangeType::GROUPKEY_PULL => self.handle_pull(&mut turn, &header, message),
+            ExchangeType::MAIN_MODE => self.handle_main_mode(&mut cx, &header, message),
+            ExchangeType::INFORMATIONAL => self.handle_informational(&mut cx, &header, message),
+            ExchangeType::GROUPKEY_PULL => self.handle_pull(&mut cx, &header, message),
             _ => {}
         }
     }
@@ -150,26 +150,26 @@ impl Initiator {
         if self.poll_timeout().is_none_or(|(due, _)| now < due) {
             return;
         }
-        let Some(asked) = &mut self.outstanding else {
+        let Some(pending) = &mut self.outstanding else {
             self.close(entropy);
             return self.events.push_back(Event::Deleted);
         };
         let policy = &self.config.retransmission;
-        if asked.outstanding.handle_timeout(policy, now, entropy) == Due::Repeat {
-            for message in asked.outstanding.datagrams() {
+        if pending.outstanding.handle_timeout(policy, now, entropy) == RetransmitAction::Resend {
+            for message in pending.outstanding.datagrams() {
                 self.transmit(message);
             }
             return;
         }
-        let error = match self.refused_proof.clone() {
-            Some(refused) => InitiatorError::KeyServerProof(refused),
-            None => InitiatorError::NoAnswer {
-                exchange: asked.exchange,
-                message: asked.number,
-                notified: self.notified,
+        let error = match self.auth_error.clone() {
+            Some(auth_error) => InitiatorError::KeyServerAuth(auth_error),
+            None => InitiatorError::NoResponse {
+                exchange: pending.exchange,
+                message: pending.number,
+                error_notify: self.unauthenticated_error,
             },
         };
-        self.fail(&mut Turn { now, entropy }, error);
+        self.fail(&mut ExchangeContext { now, entropy }, error);
     }
 
     /// Returns the next datagram to send.
@@ -185,8 +185,8 @@ impl Initiator {
     /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         match (&self.outstanding, &self.state) {
-            (Some(asked), _) => Some((asked.outstanding.deadline(), "retransmission")),
-            (None, State::Established(association)) => Some((association.end, "end of phase 1")),
+            (Some(pending), _) => Some((pending.outstanding.deadline(), "retransmission")),
+            (None, State::Established(sa)) => Some((sa.expires_at, "end of phase 1")),
             _ => None,
         }
     }
@@ -198,14 +198,14 @@ impl Initiator {
     }
 
     /// Returns the error if certificate authentication of the key server failed.
-    pub fn refused_proof(&self) -> Option<&ProofError> {
-        self.refused_proof.as_ref()
+    pub fn auth_error(&self) -> Option<&CertificateAuthError> {
+        self.auth_error.as_ref()
     }
 
     /// Returns whether this member is behind a NAT. If so, unicast rekeys arrive only while the
     /// caller sends NAT keepalives between [`Self::addresses`] (RFC 3948 §2.3).
     pub fn is_behind_nat(&self) -> bool {
-        self.nat.ourselves
+        self.nat.local_behind_nat
     }
 
     /// Returns the local address and the key server's address. Both ports change when a NAT is
@@ -217,8 +217,8 @@ impl Initiator {
     /// Deletes the phase 1 SA and sends a single Delete to the key server. Completed registrations
     /// remain valid.
     pub fn close(&mut self, entropy: &mut dyn Entropy) {
-        if let State::Established(association) = &mut self.state
-            && let Ok(message) = association.phase1.delete(entropy)
+        if let State::Established(sa) = &mut self.state
+            && let Ok(message) = sa.phase1.build_delete(entropy)
         {
             self.transmit(message);
         }
@@ -226,25 +226,32 @@ impl Initiator {
         self.outstanding = None;
     }
 
-    fn handle_informational(&mut self, turn: &mut Turn<'_>, header: &Header, message: &[u8]) {
-        let State::Established(association) = &mut self.state else {
-            self.notified = claimed(header, message).or(self.notified);
+    fn handle_informational(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        header: &Header,
+        message: &[u8],
+    ) {
+        let State::Established(sa) = &mut self.state else {
+            self.unauthenticated_error =
+                parse_unencrypted_error(header, message).or(self.unauthenticated_error);
             return;
         };
-        match association.phase1.hear(header, message, turn.entropy) {
-            Some(Said::Deleted) => {
+        match sa.phase1.handle_informational(header, message, cx.entropy) {
+            Some(Informational::Deleted) => {
                 self.state = State::Closed;
                 self.outstanding = None;
                 self.events.push_back(Event::Deleted);
             }
-            Some(Said::AreYouThere(answer)) => self.transmit(answer),
-            Some(Said::Notified(notify_type))
-                if notify_type < FIRST_STATUS
-                    && (association.pull.as_ref()).is_some_and(|it| it.step != Step::Offered) =>
+            Some(Informational::DpdRequest(response)) => self.transmit(response),
+            Some(Informational::Notify(notify_type))
+                if notify_type < FIRST_STATUS_TYPE
+                    && (sa.pull.as_ref())
+                        .is_some_and(|it| it.state != PullState::PolicyReceived) =>
             {
-                association.pull = None;
+                sa.pull = None;
                 self.outstanding = None;
-                self.events.push_back(Event::Refused(notify_type));
+                self.events.push_back(Event::Rejected(notify_type));
             }
             _ => {}
         }
@@ -252,29 +259,29 @@ impl Initiator {
 
     /// Aborts the attempt with `error`. If phase 1 is established, sends a Delete so that the key
     /// server stops waiting.
-    fn fail(&mut self, turn: &mut Turn<'_>, error: InitiatorError) {
-        self.close(turn.entropy);
+    fn fail(&mut self, cx: &mut ExchangeContext<'_>, error: InitiatorError) {
+        self.close(cx.entropy);
         self.events.push_back(Event::Failed(error));
     }
 
     /// Sends a request and starts its retransmission timer. Fails the attempt if `message` is an
     /// encoding error.
-    fn send(
+    fn send_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         exchange: ExchangeType,
         number: u8,
         message: Result<Vec<u8>, WriteError>,
     ) {
         let Ok(message) = message else {
             let error = InitiatorError::Configuration("a message cannot be encoded");
-            return self.fail(turn, error);
+            return self.fail(cx, error);
         };
         self.transmit(message.clone());
-        self.outstanding = Some(Asked {
+        self.outstanding = Some(PendingRequest {
             exchange,
             number,
-            outstanding: Outstanding::new(vec![message], &self.config.retransmission, turn),
+            outstanding: OutstandingRequest::new(vec![message], &self.config.retransmission, cx),
         });
     }
 
@@ -282,20 +289,20 @@ impl Initiator {
         self.transmits.push_back(Transmit {
             local: self.local,
             remote: self.remote,
-            payload: with_marker(self.local, self.remote, message),
+            payload: add_non_esp_marker(self.local, self.remote, message),
         });
     }
 
     /// Returns the expiry time of a phase 1 SA established at `now`.
-    fn end_of_phase1(&self, now: Instant) -> Instant {
+    fn phase1_expiry(&self, now: Instant) -> Instant {
         now + Duration::from_secs(self.config.lifetime_seconds.into())
     }
 }
 
 /// Returns the error type of an unencrypted notification, if `message` contains one.
-fn claimed(header: &Header, message: &[u8]) -> Option<NotifyType> {
-    let payloads = clear_payloads(header, message).ok()?;
+fn parse_unencrypted_error(header: &Header, message: &[u8]) -> Option<NotifyType> {
+    let payloads = parse_unencrypted_payloads(header, message).ok()?;
     let payload = payloads.at_most_one(PayloadType::NOTIFICATION).ok()??;
     let notify_type = Notification::parse(&payload).ok()?.notify_type;
-    (notify_type < FIRST_STATUS).then_some(notify_type)
+    (notify_type < FIRST_STATUS_TYPE).then_some(notify_type)
 }

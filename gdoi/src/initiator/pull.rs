@@ -6,20 +6,20 @@ use gikev2::Entropy;
 use gikev2::wire::{Identification, WriteError};
 
 use super::event::Event;
-use super::{Association, Initiator, InitiatorError, State, Turn};
+use super::{EstablishedSa, ExchangeContext, Initiator, InitiatorError, State};
 use crate::crypto::Iv;
-use crate::group_keys::{self, Extent};
-use crate::phase1::protection::Protection;
+use crate::group_keys::{self, DownloadKind};
+use crate::phase1::protection::MessageProtection;
 use crate::phase1::{self, NONCE_LENGTH};
 use crate::registration::Registration;
 use crate::wire::{
-    Chain, ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, PayloadType,
-    Payloads, Traffic, WireError,
+    ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, PayloadChain,
+    PayloadType, Payloads, TekSelector, WireError,
 };
 
 /// State of one GROUPKEY-PULL exchange.
-pub(super) struct Pull {
-    pub(super) step: Step,
+pub(super) struct PullExchange {
+    pub(super) state: PullState,
     message_id: u32,
     group: Identification,
     /// IV of the next message.
@@ -32,20 +32,24 @@ pub(super) struct Pull {
 
 /// Progress of a GROUPKEY-PULL exchange.
 #[derive(PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PullState {
     /// Message 1 was sent, and the member is waiting for the policy.
-    Asked,
+    AwaitingPolicy,
     /// The policy was reported to the caller, which has not accepted it yet.
-    Offered,
+    PolicyReceived,
     /// Message 3 was sent, and the member is waiting for the keys.
-    Accepted,
+    AwaitingKeys,
 }
 
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
-impl Pull {
+impl PullExchange {
     /// Hashes and encrypts the next message of the exchange, and advances the IV.
-    fn seal(&mut self, protection: &Protection, content: &Chain) -> Result<Vec<u8>, WriteError> {
+    fn seal(
+        &mut self,
+        protection: &MessageProtection,
+        content: &PayloadChain,
+    ) -> Result<Vec<u8>, WriteError> {
         let (id, nonces) = (self.message_id, &self.nonces);
         let (message, iv) = protection.seal_hashed(EXCHANGE, id, self.iv, nonces, content)?;
         self.iv = iv;
@@ -53,25 +57,33 @@ impl Pull {
     }
 
     /// Builds message 1, which carries the nonce and the group ID.
-    fn ask(&mut self, protection: &Protection, nonce: Vec<u8>) -> Result<Vec<u8>, WriteError> {
-        let mut content = Chain::new();
-        content.push_octets(PayloadType::NONCE, &nonce)?;
-        content.push_octets(PayloadType::IDENTIFICATION, &self.group.body())?;
+    fn build_policy_request(
+        &mut self,
+        protection: &MessageProtection,
+        nonce: Vec<u8>,
+    ) -> Result<Vec<u8>, WriteError> {
+        let mut content = PayloadChain::new();
+        content.push_bytes(PayloadType::NONCE, &nonce)?;
+        content.push_bytes(PayloadType::IDENTIFICATION, &self.group.body())?;
         let message = self.seal(protection, &content)?;
         self.nonces = nonce;
         Ok(message)
     }
 
     /// Builds message 3. Includes the requested number of Sender-IDs if it is greater than one.
-    fn accept(&mut self, protection: &Protection, sender_ids: u16) -> Result<Vec<u8>, WriteError> {
-        let mut content = Chain::new();
+    fn build_key_request(
+        &mut self,
+        protection: &MessageProtection,
+        sender_ids: u16,
+    ) -> Result<Vec<u8>, WriteError> {
+        let mut content = PayloadChain::new();
         if sender_ids > 1 {
-            let wishes = GroupAssociatedPolicy {
+            let gap = GroupAssociatedPolicy {
                 sender_ids: Some(sender_ids),
                 ..GroupAssociatedPolicy::default()
             };
             content.push(PayloadType::GROUP_ASSOCIATED_POLICY, |writer| {
-                wishes.write(writer);
+                gap.write(writer);
                 Ok(())
             })?;
         }
@@ -85,9 +97,10 @@ impl Pull {
             PayloadType::NONCE,
             PayloadType::SECURITY_ASSOCIATION,
         ];
-        payloads.only(&allowed, "HASH, nonce or SA")?;
-        let nonce = phase1::nonce(payloads)?;
-        self.policy = GroupPolicy::parse(&payloads.one(PayloadType::SECURITY_ASSOCIATION)?)?;
+        payloads.check_types(&allowed, "HASH, nonce or SA")?;
+        let nonce = phase1::parse_nonce(payloads)?;
+        self.policy =
+            GroupPolicy::parse(&payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION)?)?;
         self.nonces.extend_from_slice(nonce);
         Ok(())
     }
@@ -100,10 +113,10 @@ impl Pull {
             PayloadType::SEQUENCE_NUMBER,
             PayloadType::KEY_DOWNLOAD,
         ];
-        payloads.only(&allowed, "HASH, SEQ or KD")?;
+        payloads.check_types(&allowed, "HASH, SEQ or KD")?;
         let kek = self.policy.kek.as_ref();
         let sequence = kek.map(|_| payloads.sequence_number()).transpose()?;
-        let keys = KeyDownload::parse(&payloads.one(PayloadType::KEY_DOWNLOAD)?)?;
+        let keys = KeyDownload::parse(&payloads.exactly_one(PayloadType::KEY_DOWNLOAD)?)?;
         Ok((sequence, keys))
     }
 }
@@ -119,88 +132,99 @@ impl Initiator {
         group: Identification,
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let State::Established(association) = &mut self.state else {
+        let State::Established(sa) = &mut self.state else {
             return false;
         };
-        if association.pull.is_some() {
+        if sa.pull.is_some() {
             return false;
         }
-        let (message_id, iv) = association.phase1.begin(entropy);
+        let (message_id, iv) = sa.phase1.begin_exchange(entropy);
         let mut nonce = vec![0; NONCE_LENGTH];
         entropy.fill(&mut nonce);
-        let pull = association.pull.insert(Pull {
-            step: Step::Asked,
+        let pull = sa.pull.insert(PullExchange {
+            state: PullState::AwaitingPolicy,
             message_id,
             group,
             iv,
             nonces: Vec::new(),
             policy: GroupPolicy::default(),
         });
-        let message = pull.ask(&association.phase1.protection, nonce);
-        self.send(&mut Turn { now, entropy }, EXCHANGE, 1, message);
+        let message = pull.build_policy_request(&sa.phase1.protection, nonce);
+        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE, 1, message);
         true
     }
 
     /// Accepts the policy from [`Event::Policy`] and requests the keys and `sender_ids` Sender-IDs.
     /// Returns `false` if no policy is pending.
     pub fn accept(&mut self, now: Instant, sender_ids: u16, entropy: &mut dyn Entropy) -> bool {
-        let State::Established(association) = &mut self.state else {
+        let State::Established(sa) = &mut self.state else {
             return false;
         };
-        let Association { phase1, pull, .. } = &mut **association;
-        let Some(pull) = pull.as_mut().filter(|pull| pull.step == Step::Offered) else {
+        let EstablishedSa { phase1, pull, .. } = &mut **sa;
+        let Some(pull) = pull
+            .as_mut()
+            .filter(|pull| pull.state == PullState::PolicyReceived)
+        else {
             return false;
         };
-        pull.step = Step::Accepted;
-        let message = pull.accept(&phase1.protection, sender_ids);
-        self.send(&mut Turn { now, entropy }, EXCHANGE, 3, message);
+        pull.state = PullState::AwaitingKeys;
+        let message = pull.build_key_request(&phase1.protection, sender_ids);
+        self.send_request(&mut ExchangeContext { now, entropy }, EXCHANGE, 3, message);
         true
     }
 
     /// Processes the next expected GROUPKEY-PULL message (2 or 4).
-    pub(super) fn handle_pull(&mut self, turn: &mut Turn<'_>, header: &Header, message: &[u8]) {
-        let State::Established(association) = &mut self.state else {
+    pub(super) fn handle_pull(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        header: &Header,
+        message: &[u8],
+    ) {
+        let State::Established(sa) = &mut self.state else {
             return;
         };
-        let protection = &association.phase1.protection;
-        let waits =
-            |pull: &mut Pull| pull.step != Step::Offered && pull.message_id == header.message_id;
-        let Some(mut pull) = association.pull.take_if(waits) else {
+        let protection = &sa.phase1.protection;
+        let awaits_response = |pull: &mut PullExchange| {
+            pull.state != PullState::PolicyReceived && pull.message_id == header.message_id
+        };
+        let Some(mut pull) = sa.pull.take_if(awaits_response) else {
             return;
         };
-        let opened = protection.open(header, pull.iv, message);
-        let opened = opened.filter(|_| header.cookies == protection.cookies);
-        let payloads = opened
+        let decrypted = protection.open(header, pull.iv, message);
+        let decrypted = decrypted.filter(|_| header.cookies == protection.cookies);
+        let payloads = decrypted
             .as_ref()
-            .and_then(|it| protection.verified(header.message_id, &pull.nonces, it));
-        let (Some(opened), Some(payloads)) = (&opened, payloads) else {
-            association.pull = Some(pull);
+            .and_then(|it| protection.verify_hash(header.message_id, &pull.nonces, it));
+        let (Some(decrypted), Some(payloads)) = (&decrypted, payloads) else {
+            sa.pull = Some(pull);
             return;
         };
         // The message is authenticated at this point, so invalid content fails the attempt.
-        pull.iv = opened.next_iv;
-        let result = if pull.step == Step::Asked {
+        pull.iv = decrypted.next_iv;
+        let result = if pull.state == PullState::AwaitingPolicy {
             pull.read_policy(&payloads)
-                .map_err(|error| InitiatorError::Policy(error, Traffic::named_in(&payloads)))
+                .map_err(|error| {
+                    InitiatorError::InvalidPolicy(error, TekSelector::from_payloads(&payloads))
+                })
                 .map(|()| {
                     let policy = Box::new(pull.policy.clone());
-                    pull.step = Step::Offered;
-                    association.pull = Some(pull);
+                    pull.state = PullState::PolicyReceived;
+                    sa.pull = Some(pull);
                     Event::Policy(policy)
                 })
         } else {
             let keys = pull.read_keys(&payloads);
-            let keys = keys.map_err(|error| InitiatorError::Keys(error.to_string()));
+            let keys = keys.map_err(|error| InitiatorError::InvalidKeys(error.to_string()));
             keys.and_then(|(sequence, keys)| {
-                group_keys::check(&pull.policy, &keys, Extent::Whole)
-                    .map_err(|rule| InitiatorError::Keys(rule.to_owned()))?;
+                group_keys::validate(&pull.policy, &keys, DownloadKind::Full)
+                    .map_err(|rule| InitiatorError::InvalidKeys(rule.to_owned()))?;
                 Ok(Event::Registered(Box::new(Registration {
                     group: pull.group,
                     policy: pull.policy,
                     keys,
                     sequence,
-                    peer: association.phase1.peer.clone(),
-                    proposal: association.proposal,
+                    peer: sa.phase1.peer.clone(),
+                    proposal: sa.proposal,
                     address: self.local.ip().to_canonical(),
                 })))
             })
@@ -210,7 +234,7 @@ impl Initiator {
                 self.outstanding = None;
                 self.events.push_back(event);
             }
-            Err(error) => self.fail(turn, error),
+            Err(error) => self.fail(cx, error),
         }
     }
 }

@@ -9,21 +9,21 @@ use std::collections::BTreeSet;
 use gikev2::Entropy;
 use gikev2::wire::{Identification, WriteError};
 
-use super::protection::{Opened, Protection};
+use super::protection::{DecryptedMessage, MessageProtection};
 use crate::crypto::Iv;
 use crate::wire::{
-    Chain, DOI_GROUP, Delete, ExchangeType, Header, Notification, NotifyType, PROTOCOL_ISAKMP,
-    PayloadType,
+    DOI_GROUP, Delete, ExchangeType, Header, Notification, NotifyType, PROTOCOL_ISAKMP,
+    PayloadChain, PayloadType,
 };
 
 /// Maximum number of exchanges on one phase 1 SA. Establishing a new SA is cheap.
-const MOST_EXCHANGES: usize = 256;
+const MAX_EXCHANGES: usize = 256;
 
 /// An established phase 1 (ISAKMP) SA.
-pub(crate) struct Phase1 {
-    pub(crate) protection: Protection,
+pub(crate) struct Phase1Sa {
+    pub(crate) protection: MessageProtection,
     /// Last ciphertext block of main mode, from which the IVs of all later exchanges are derived.
-    last: Iv,
+    last_block: Iv,
     /// Authenticated identity of the peer.
     pub(crate) peer: Identification,
     /// Message IDs used so far by either peer. An ID determines the IV of its exchange and must not
@@ -33,95 +33,105 @@ pub(crate) struct Phase1 {
 
 /// Content of an authenticated Informational message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum Informational {
     /// The peer deleted the phase 1 SA.
     Deleted,
     /// The peer sent a DPD R-U-THERE request. Contains the response to send.
-    AreYouThere(Vec<u8>),
+    DpdRequest(Vec<u8>),
     /// The peer sent a notification of this type.
-    Notified(NotifyType),
+    Notify(NotifyType),
 }
 
-impl Phase1 {
-    pub(crate) fn new(protection: Protection, last: Iv, peer: Identification) -> Self {
+impl Phase1Sa {
+    pub(crate) fn new(protection: MessageProtection, last_block: Iv, peer: Identification) -> Self {
         // Message ID 0 was used by main mode.
         let message_ids = BTreeSet::from([0]);
         Self {
             protection,
-            last,
+            last_block,
             peer,
             message_ids,
         }
     }
 
     /// Allocates the message ID and IV for a locally initiated exchange.
-    pub(crate) fn begin(&mut self, entropy: &mut dyn Entropy) -> (u32, Iv) {
-        let mut octets = [0; 4];
-        entropy.fill(&mut octets);
-        let mut message_id = u32::from_be_bytes(octets);
+    pub(crate) fn begin_exchange(&mut self, entropy: &mut dyn Entropy) -> (u32, Iv) {
+        let mut bytes = [0; 4];
+        entropy.fill(&mut bytes);
+        let mut message_id = u32::from_be_bytes(bytes);
         while !self.message_ids.insert(message_id) {
             message_id = message_id.wrapping_add(1);
         }
-        (message_id, self.protection.first_iv(self.last, message_id))
+        (
+            message_id,
+            self.protection.first_iv(self.last_block, message_id),
+        )
     }
 
     /// Returns whether the SA has exceeded its limit on the number of exchanges.
-    pub(crate) fn is_used_up(&self) -> bool {
-        self.message_ids.len() > MOST_EXCHANGES
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.message_ids.len() > MAX_EXCHANGES
     }
 
     /// Decrypts and verifies the first message of a peer-initiated exchange. Returns `None` if the
     /// message ID was already used, the SA is exhausted or authentication fails.
-    pub(crate) fn open_first(&mut self, header: &Header, datagram: &[u8]) -> Option<Opened> {
+    pub(crate) fn open_first_message(
+        &mut self,
+        header: &Header,
+        datagram: &[u8],
+    ) -> Option<DecryptedMessage> {
         let message_id = header.message_id;
-        if self.message_ids.contains(&message_id) || self.is_used_up() {
+        if self.message_ids.contains(&message_id) || self.is_exhausted() {
             return None;
         }
-        let iv = self.protection.first_iv(self.last, message_id);
-        let opened = self.protection.open(header, iv, datagram)?;
-        self.protection.verified(message_id, &[], &opened)?;
+        let iv = self.protection.first_iv(self.last_block, message_id);
+        let decrypted = self.protection.open(header, iv, datagram)?;
+        self.protection.verify_hash(message_id, &[], &decrypted)?;
         self.message_ids.insert(message_id);
-        Some(opened)
+        Some(decrypted)
     }
 
     /// Processes an Informational message. Returns `None` if it fails authentication or has no
     /// relevant payload.
-    pub(crate) fn hear(
+    pub(crate) fn handle_informational(
         &mut self,
         header: &Header,
         datagram: &[u8],
         entropy: &mut dyn Entropy,
-    ) -> Option<Said> {
-        let opened = self.open_first(header, datagram)?;
-        let payloads = opened.payloads().ok()?;
+    ) -> Option<Informational> {
+        let decrypted = self.open_first_message(header, datagram)?;
+        let payloads = decrypted.payloads().ok()?;
         for payload in payloads.iter() {
             if payload.payload_type == PayloadType::DELETE
                 && let Ok(Delete::Associations(cookies)) = Delete::parse(payload)
                 && cookies.contains(&self.protection.cookies)
             {
-                return Some(Said::Deleted);
+                return Some(Informational::Deleted);
             }
             if payload.payload_type == PayloadType::NOTIFICATION {
-                let question = Notification::parse(payload).ok()?;
-                if question.notify_type != NotifyType::ARE_YOU_THERE {
-                    return Some(Said::Notified(question.notify_type));
+                let request = Notification::parse(payload).ok()?;
+                if request.notify_type != NotifyType::ARE_YOU_THERE {
+                    return Some(Informational::Notify(request.notify_type));
                 }
-                let answer = Notification {
+                let response = Notification {
                     notify_type: NotifyType::I_AM_HERE,
-                    ..question
+                    ..request
                 };
-                return self.say(&answer, entropy).ok().map(Said::AreYouThere);
+                return self
+                    .seal_notification(&response, entropy)
+                    .ok()
+                    .map(Informational::DpdRequest);
             }
         }
         None
     }
 
-    fn inform(
+    fn seal_informational(
         &mut self,
-        content: &Chain,
+        content: &PayloadChain,
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, WriteError> {
-        let (message_id, iv) = self.begin(entropy);
+        let (message_id, iv) = self.begin_exchange(entropy);
         let exchange = ExchangeType::INFORMATIONAL;
         let sealed = self
             .protection
@@ -130,27 +140,30 @@ impl Phase1 {
     }
 
     /// Builds an Informational message that deletes this SA.
-    pub(crate) fn delete(&mut self, entropy: &mut dyn Entropy) -> Result<Vec<u8>, WriteError> {
+    pub(crate) fn build_delete(
+        &mut self,
+        entropy: &mut dyn Entropy,
+    ) -> Result<Vec<u8>, WriteError> {
         let delete = Delete::Associations(vec![self.protection.cookies]);
-        let mut chain = Chain::new();
+        let mut chain = PayloadChain::new();
         chain.push(PayloadType::DELETE, |writer| delete.write(writer))?;
-        self.inform(&chain, entropy)
+        self.seal_informational(&chain, entropy)
     }
 
-    fn say(
+    fn seal_notification(
         &mut self,
         notification: &Notification,
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, WriteError> {
-        let mut chain = Chain::new();
+        let mut chain = PayloadChain::new();
         chain.push(PayloadType::NOTIFICATION, |writer| {
             notification.write(writer)
         })?;
-        self.inform(&chain, entropy)
+        self.seal_informational(&chain, entropy)
     }
 
     /// Builds an Informational message with a notification about this SA.
-    pub(crate) fn notify(
+    pub(crate) fn build_notify(
         &mut self,
         notify_type: NotifyType,
         data: &[u8],
@@ -163,7 +176,7 @@ impl Phase1 {
             notify_type,
             data: data.to_vec(),
         };
-        self.say(&notification, entropy)
+        self.seal_notification(&notification, entropy)
     }
 }
 
@@ -178,63 +191,66 @@ mod tests {
     use super::*;
     use crate::crypto::{CbcKey, HashAlgorithm};
 
-    fn end() -> Phase1 {
-        let protection = Protection {
+    fn test_sa() -> Phase1Sa {
+        let protection = MessageProtection {
             cookies: RekeySpi([5; 16]).into(),
             hash: HashAlgorithm::Sha256,
             authentication: Secret::new(vec![6; 32]),
             cipher: CbcKey::new(&[7; 32]).expect("the right length"),
         };
-        Phase1::new(protection, [8; 16], Identification::group(1))
+        Phase1Sa::new(protection, [8; 16], Identification::group(1))
     }
 
-    fn hear(end: &mut Phase1, datagram: &[u8]) -> Option<Said> {
+    fn receive(sa: &mut Phase1Sa, datagram: &[u8]) -> Option<Informational> {
         let header = Header::parse(datagram).expect("a header");
-        end.hear(&header, datagram, &mut constant_entropy(1))
+        sa.handle_informational(&header, datagram, &mut constant_entropy(1))
     }
 
     #[test]
-    fn a_question_is_answered_once_and_only_when_it_is_authentic() {
-        let (mut one, mut other) = (end(), end());
-        let asked = one.notify(
+    fn dpd_ignores_forged_and_replayed_requests() {
+        let (mut local, mut remote) = (test_sa(), test_sa());
+        let request = local.build_notify(
             NotifyType::ARE_YOU_THERE,
             &[0, 0, 0, 7],
             &mut constant_entropy(1),
         );
-        let asked = asked.expect("fits");
-        for at in [20, 28, asked.len() - 1] {
-            let mut forged = asked.clone();
-            forged[at] ^= 1;
-            assert_eq!(hear(&mut other, &forged), None, "byte {at}");
+        let request = request.expect("fits");
+        for offset in [20, 28, request.len() - 1] {
+            let mut forged = request.clone();
+            forged[offset] ^= 1;
+            assert_eq!(receive(&mut remote, &forged), None, "byte {offset}");
         }
-        let Some(Said::AreYouThere(answer)) = hear(&mut other, &asked) else {
+        let Some(Informational::DpdRequest(response)) = receive(&mut remote, &request) else {
             panic!("not answered")
         };
-        let here = Said::Notified(NotifyType::I_AM_HERE);
-        assert_eq!(hear(&mut one, &answer), Some(here));
+        let ack = Informational::Notify(NotifyType::I_AM_HERE);
+        assert_eq!(receive(&mut local, &response), Some(ack));
         assert_eq!(
-            hear(&mut other, &asked),
+            receive(&mut remote, &request),
             None,
             "a replayed request must be ignored"
         );
     }
 
     #[test]
-    fn no_two_exchanges_have_the_same_id_whoever_begins_them() {
-        let (mut one, mut other) = (end(), end());
+    fn message_ids_are_unique_across_both_peers() {
+        let (mut local, mut remote) = (test_sa(), test_sa());
         for _ in 0..3 {
-            let asked = one.notify(NotifyType::ARE_YOU_THERE, &[], &mut constant_entropy(1));
-            let Some(Said::AreYouThere(answer)) = hear(&mut other, &asked.expect("fits")) else {
+            let request =
+                local.build_notify(NotifyType::ARE_YOU_THERE, &[], &mut constant_entropy(1));
+            let Some(Informational::DpdRequest(response)) =
+                receive(&mut remote, &request.expect("fits"))
+            else {
                 panic!("not answered")
             };
-            assert!(hear(&mut one, &answer).is_some());
+            assert!(receive(&mut local, &response).is_some());
         }
         // Main mode, three requests and three responses each used one message ID.
-        assert_eq!(other.message_ids.len(), 7);
-        while !other.is_used_up() {
-            other.begin(&mut constant_entropy(1));
+        assert_eq!(remote.message_ids.len(), 7);
+        while !remote.is_exhausted() {
+            remote.begin_exchange(&mut constant_entropy(1));
         }
-        let late = one.delete(&mut constant_entropy(1)).expect("fits");
-        assert_eq!(hear(&mut other, &late), None);
+        let late = local.build_delete(&mut constant_entropy(1)).expect("fits");
+        assert_eq!(receive(&mut remote, &late), None);
     }
 }

@@ -8,16 +8,16 @@ use gikev2::crypto::{CertificateError, PeerCertificate, TrustAnchors};
 use gikev2::exchange::authentication::CertificateCredentials;
 use gikev2::wire::{Identification, WriteError};
 
-use super::keys::{Exchanged, Keys, Role};
-use crate::crypto::{SignatureError, SignatureForm, SigningKey, VerifyingKey};
-use crate::wire::{Chain, PayloadType, Payloads, WireError};
+use super::keys::{Phase1Keys, Role, Transcript};
+use crate::crypto::{SignatureError, SignatureFormat, SigningKey, VerifyingKey};
+use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 
 /// Certificate encoding "X.509 Certificate - Signature" (RFC 2408 §3.9).
 const X509_SIGNATURE: u8 = 4;
 
 /// Maximum number of CAs named in certificate requests. Messages must stay short because IKEv1 has
 /// no fragmentation of its own.
-const MOST_REQUESTS: usize = 4;
+const MAX_CERT_REQUESTS: usize = 4;
 
 /// The local certificate chain, its RSA key and the trust anchors.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ pub struct Credentials {
 
 /// Cause of a failed certificate authentication. It is reported locally and never sent to the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ProofError {
+pub enum CertificateAuthError {
     /// The ID or signature payload is missing or malformed.
     #[error("missing or malformed certificate authentication payload: {0}")]
     Malformed(#[from] WireError),
@@ -39,15 +39,15 @@ pub enum ProofError {
     Certificate(#[from] CertificateError),
     /// The certificate is valid, but has no usable RSA key.
     #[error("the certificate has no RSA key, which GDOI needs")]
-    Key,
+    UnsupportedKey,
     /// The signature is invalid: the peer lacks the certificate's private key, or the messages were
     /// modified in transit.
     #[error("wrong signature")]
-    Signature,
+    InvalidSignature,
     /// The peer is authenticated, but its identity is not one of the member's configured key
     /// servers.
     #[error("{0} is neither the address of the key server nor one of its configured identities")]
-    Identity(Identification),
+    UnexpectedIdentity(Identification),
 }
 
 impl Credentials {
@@ -65,41 +65,41 @@ impl Credentials {
         Ok(Self {
             identity,
             chain: certificate.chain.clone(),
-            key: Arc::new(SigningKey::from_der(key, SignatureForm::default())?),
+            key: Arc::new(SigningKey::from_der(key, SignatureFormat::default())?),
             trust_anchors: Arc::clone(&certificate.trust_anchors),
         })
     }
 
     /// Appends certificate request payloads, without which many peers send no certificate. A
     /// request with an empty name matches any CA.
-    pub(crate) fn push_requests(&self, chain: &mut Chain) -> Result<(), WriteError> {
+    pub(crate) fn push_cert_requests(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
         let mut names = self.trust_anchors.subjects();
-        if names.len() > MOST_REQUESTS {
+        if names.len() > MAX_CERT_REQUESTS {
             names = vec![Vec::new()];
         }
-        push_encoded(chain, PayloadType::CERTIFICATE_REQUEST, &names)
+        push_x509_payloads(chain, PayloadType::CERTIFICATE_REQUEST, &names)
     }
 
     /// Builds the payloads of main mode message 5 or 6, which authenticate the local peer in
     /// `role`.
-    pub(crate) fn prove(
+    pub(crate) fn build_auth_payloads(
         &self,
-        keys: &Keys,
+        keys: &Phase1Keys,
         role: Role,
-        exchanged: &Exchanged,
+        transcript: &Transcript,
         entropy: &mut dyn Entropy,
-    ) -> Result<Chain, WriteError> {
+    ) -> Result<PayloadChain, WriteError> {
         let identity = self.identity.body();
-        let proof = keys.proof(role, exchanged, &identity);
-        let signature = self.key.sign_proof(proof.as_bytes(), entropy);
+        let auth_hash = keys.auth_hash(role, transcript, &identity);
+        let signature = self.key.sign_auth_hash(auth_hash.as_bytes(), entropy);
         let signature =
             signature.map_err(|_| WriteError::invalid("signature", "a usable signing key"))?;
-        let mut chain = Chain::new();
-        chain.push_octets(PayloadType::IDENTIFICATION, &identity)?;
-        push_encoded(&mut chain, PayloadType::CERTIFICATE, &self.chain)?;
-        chain.push_octets(PayloadType::SIGNATURE, &signature)?;
+        let mut chain = PayloadChain::new();
+        chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
+        push_x509_payloads(&mut chain, PayloadType::CERTIFICATE, &self.chain)?;
+        chain.push_bytes(PayloadType::SIGNATURE, &signature)?;
         if role == Role::Initiator {
-            self.push_requests(&mut chain)?;
+            self.push_cert_requests(&mut chain)?;
         }
         Ok(chain)
     }
@@ -108,37 +108,37 @@ impl Credentials {
     /// identity and certificate. The certificate must be valid at `unix_time` (seconds).
     pub(crate) fn verify(
         &self,
-        keys: &Keys,
+        keys: &Phase1Keys,
         role: Role,
-        exchanged: &Exchanged,
+        transcript: &Transcript,
         payloads: &Payloads<'_>,
         unix_time: u64,
-    ) -> Result<(Identification, PeerCertificate), ProofError> {
-        let claimed = payloads.one(PayloadType::IDENTIFICATION)?;
+    ) -> Result<(Identification, PeerCertificate), CertificateAuthError> {
+        let id_payload = payloads.exactly_one(PayloadType::IDENTIFICATION)?;
         let identity = payloads.identification()?;
-        let signature = payloads.one(PayloadType::SIGNATURE)?;
+        let signature = payloads.exactly_one(PayloadType::SIGNATURE)?;
         let chain: Vec<&[u8]> = payloads
             .bodies(PayloadType::CERTIFICATE)
             .filter_map(|body| body.strip_prefix(&[X509_SIGNATURE]))
             .collect();
         let certificate = self.trust_anchors.verify(&chain, unix_time)?;
-        certificate.covers(&identity)?;
+        certificate.verify_identity(&identity)?;
         let key = Some(certificate.public_key()).filter(|key| key.is_rsa());
         let key = key.and_then(|key| VerifyingKey::from_spki(key.spki()).ok());
-        let proof = keys.proof(role, exchanged, claimed.body());
+        let auth_hash = keys.auth_hash(role, transcript, id_payload.body());
         if !key
-            .ok_or(ProofError::Key)?
-            .verifies_proof(proof.as_bytes(), signature.body())
+            .ok_or(CertificateAuthError::UnsupportedKey)?
+            .verify_auth_hash(auth_hash.as_bytes(), signature.body())
         {
-            return Err(ProofError::Signature);
+            return Err(CertificateAuthError::InvalidSignature);
         }
         Ok((identity, certificate))
     }
 }
 
 /// Appends one payload per item of `contents`, prefixed with the certificate encoding byte.
-fn push_encoded(
-    chain: &mut Chain,
+fn push_x509_payloads(
+    chain: &mut PayloadChain,
     payload_type: PayloadType,
     contents: &[Vec<u8>],
 ) -> Result<(), WriteError> {

@@ -4,29 +4,29 @@ use gikev2::Secret;
 pub(crate) use gikev2::exchange::Role;
 
 use super::proposal::Proposal;
-use super::protection::{Protection, iv};
+use super::protection::{MessageProtection, derive_iv};
 use crate::crypto::{CbcKey, HashAlgorithm, Iv};
 use crate::wire::Cookies;
 
 /// Values exchanged in the unencrypted main mode messages 1 to 4.
-pub(crate) struct Exchanged {
+pub(crate) struct Transcript {
     pub(crate) cookies: Cookies,
     /// Body of the member's SA payload, with all its proposals.
     pub(crate) offer: Vec<u8>,
     /// Diffie-Hellman public values of the member and the key server, in that order.
-    pub(crate) public: [Vec<u8>; 2],
+    pub(crate) public_values: [Vec<u8>; 2],
     /// Nonces of the member and the key server, in that order.
     pub(crate) nonces: [Vec<u8>; 2],
 }
 
 /// Phase 1 keys for message protection and peer authentication.
-pub(crate) struct Keys {
-    pub(crate) protection: Protection,
+pub(crate) struct Phase1Keys {
+    pub(crate) protection: MessageProtection,
     skeyid: Secret,
 }
 
 /// SKEYID_a and SKEYID_e.
-pub(super) struct Derived {
+pub(super) struct DerivedKeys {
     pub(super) authentication: Secret,
     pub(super) encryption: Secret,
 }
@@ -40,17 +40,17 @@ pub(super) fn derive(
     skeyid: &Secret,
     shared: &Secret,
     cookies: Cookies,
-) -> Derived {
+) -> DerivedKeys {
     let cookies = cookies.spi().0;
-    let step = |before: &[u8], number: u8| {
-        let parts: [&[u8]; 4] = [before, shared.as_bytes(), &cookies, &[number]];
+    let step = |previous: &[u8], number: u8| {
+        let parts: [&[u8]; 4] = [previous, shared.as_bytes(), &cookies, &[number]];
         hash.hmac(skeyid.as_bytes(), &parts)
     };
     // GDOI uses SKEYID_d only as input to SKEYID_a.
-    let derivation = step(&[], 0);
-    let authentication = step(derivation.as_bytes(), 1);
+    let skeyid_d = step(&[], 0);
+    let authentication = step(skeyid_d.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);
-    Derived {
+    DerivedKeys {
         authentication,
         encryption,
     }
@@ -63,7 +63,7 @@ pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize
         return Secret::from_slice(&encryption.as_bytes()[..length]);
     }
     let mut block = hash.hmac(encryption.as_bytes(), &[&[0]]);
-    let mut material = zeroize::Zeroizing::new(Vec::with_capacity(length + hash.length()));
+    let mut material = zeroize::Zeroizing::new(Vec::with_capacity(length + hash.output_len()));
     material.extend_from_slice(block.as_bytes());
     while material.len() < length {
         block = hash.hmac(encryption.as_bytes(), &[block.as_bytes()]);
@@ -72,7 +72,7 @@ pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize
     Secret::from_slice(&material[..length])
 }
 
-impl Keys {
+impl Phase1Keys {
     /// Derives the phase 1 keys. Uses the derivation for signature authentication if
     /// `pre_shared_key` is `None`. Returns `None` only if the cipher rejects the derived key, which
     /// should never happen.
@@ -80,18 +80,18 @@ impl Keys {
         proposal: Proposal,
         pre_shared_key: Option<&Secret>,
         shared: &Secret,
-        exchanged: &Exchanged,
+        transcript: &Transcript,
     ) -> Option<Self> {
         let hash = proposal.hash;
         let skeyid = match pre_shared_key {
-            Some(key) => skeyid(hash, key.as_bytes(), &exchanged.nonces),
-            None => hash.hmac(&exchanged.nonces.concat(), &[shared.as_bytes()]),
+            Some(key) => skeyid(hash, key.as_bytes(), &transcript.nonces),
+            None => hash.hmac(&transcript.nonces.concat(), &[shared.as_bytes()]),
         };
-        let derived = derive(hash, &skeyid, shared, exchanged.cookies);
-        let key = cipher_key(hash, &derived.encryption, proposal.key_length.octets());
+        let derived = derive(hash, &skeyid, shared, transcript.cookies);
+        let key = cipher_key(hash, &derived.encryption, proposal.key_length.byte_len());
         Some(Self {
-            protection: Protection {
-                cookies: exchanged.cookies,
+            protection: MessageProtection {
+                cookies: transcript.cookies,
                 hash,
                 authentication: derived.authentication,
                 cipher: CbcKey::new(key.as_bytes())?,
@@ -102,21 +102,28 @@ impl Keys {
 
     /// Computes HASH_I or HASH_R, which authenticates the peer in `role`. `identity` is the body of
     /// that peer's ID payload.
-    pub(crate) fn proof(&self, role: Role, exchanged: &Exchanged, identity: &[u8]) -> Secret {
-        let [member, server] = &exchanged.public;
-        let cookies = exchanged.cookies;
-        let (own, other) = match role {
+    pub(crate) fn auth_hash(&self, role: Role, transcript: &Transcript, identity: &[u8]) -> Secret {
+        let [member, server] = &transcript.public_values;
+        let cookies = transcript.cookies;
+        let (sender, receiver) = match role {
             Role::Initiator => ((member, cookies.initiator), (server, cookies.responder)),
             Role::Responder => ((server, cookies.responder), (member, cookies.initiator)),
         };
-        let offer = &exchanged.offer;
-        let parts: [&[u8]; 6] = [own.0, other.0, &own.1.0, &other.1.0, offer, identity];
+        let offer = &transcript.offer;
+        let parts: [&[u8]; 6] = [
+            sender.0,
+            receiver.0,
+            &sender.1.0,
+            &receiver.1.0,
+            offer,
+            identity,
+        ];
         self.protection.hash.hmac(self.skeyid.as_bytes(), &parts)
     }
 
     /// Returns the IV of main mode message 5.
-    pub(crate) fn first_iv(&self, exchanged: &Exchanged) -> Iv {
-        let [member, server] = &exchanged.public;
-        iv(self.protection.hash, &[member, server])
+    pub(crate) fn first_iv(&self, transcript: &Transcript) -> Iv {
+        let [member, server] = &transcript.public_values;
+        derive_iv(self.protection.hash, &[member, server])
     }
 }

@@ -12,51 +12,54 @@ pub(crate) mod protection;
 #[cfg(test)]
 mod known_answers;
 
-pub(crate) use association::{Phase1, Said};
-pub use certificate::{Credentials, ProofError};
+pub(crate) use association::{Informational, Phase1Sa};
+pub use certificate::{CertificateAuthError, Credentials};
 pub use proposal::Proposal;
-pub(crate) use proposal::{Method, choose, offer};
+pub(crate) use proposal::{AuthMethod, build_offer, select_proposal};
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use gikev2::wire::{Field, Identification, WriteError};
 
-use crate::wire::{Chain, PayloadType, Payloads, WireError};
+use crate::wire::{PayloadChain, PayloadType, Payloads, WireError};
 
 /// Vendor ID that announces support for dead peer detection (RFC 3706 §5.1).
-const DEAD_PEER_DETECTION: [u8; 16] = [
+const DPD_VENDOR_ID: [u8; 16] = [
     0xaf, 0xca, 0xd7, 0x13, 0x68, 0xa1, 0xf1, 0xc9, 0x6b, 0x86, 0x96, 0xfc, 0x77, 0x57, 0x01, 0x00,
 ];
 
 /// Valid nonce lengths in bytes (RFC 2409 §5).
-const NONCE_LENGTHS: RangeInclusive<usize> = 8..=256;
+const NONCE_LEN_RANGE: RangeInclusive<usize> = 8..=256;
 
 /// Length in bytes of locally generated nonces.
 pub(crate) const NONCE_LENGTH: usize = 32;
 
 /// Appends the Vendor ID payloads that announce DPD and, optionally, NAT traversal in main mode
 /// message 1 or 2.
-pub(crate) fn push_vendor_ids(chain: &mut Chain, traverses_nat: bool) -> Result<(), WriteError> {
-    if traverses_nat {
-        chain.push_octets(PayloadType::VENDOR_ID, &nat::VENDOR_ID)?;
+pub(crate) fn push_vendor_ids(
+    chain: &mut PayloadChain,
+    nat_traversal: bool,
+) -> Result<(), WriteError> {
+    if nat_traversal {
+        chain.push_bytes(PayloadType::VENDOR_ID, &nat::VENDOR_ID)?;
     }
-    chain.push_octets(PayloadType::VENDOR_ID, &DEAD_PEER_DETECTION)
+    chain.push_bytes(PayloadType::VENDOR_ID, &DPD_VENDOR_ID)
 }
 
 /// Returns the nonce of a message after validating its length.
-pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> {
-    let payload = payloads.one(PayloadType::NONCE)?;
+pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> {
+    let payload = payloads.exactly_one(PayloadType::NONCE)?;
     let nonce = payload.body();
-    if NONCE_LENGTHS.contains(&nonce.len()) {
+    if NONCE_LEN_RANGE.contains(&nonce.len()) {
         return Ok(nonce);
     }
-    let field = Field::at("nonce", payload.offset);
+    let field = Field::new("nonce", payload.offset);
     Err(field.wrong_length("8 to 256", nonce.len()).into())
 }
 
 /// Returns whether `identity` is the IP address identity for `address`. A peer may use that
 /// identity without further configuration.
-pub fn is_address_of(identity: &Identification, address: IpAddr) -> bool {
+pub fn identity_matches_address(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::address(address.to_canonical())
 }

@@ -5,11 +5,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-pub(crate) use gikev2::exchange::nat::Found;
+pub(crate) use gikev2::exchange::nat::NatDetection;
 use gikev2::wire::WriteError;
 
 use crate::crypto::HashAlgorithm;
-use crate::wire::{Chain, Cookies, PayloadType, Payloads};
+use crate::wire::{Cookies, PayloadChain, PayloadType, Payloads};
 
 /// Vendor ID that announces NAT traversal support in main mode message 1 or 2 (RFC 3947 §3.1).
 pub(super) const VENDOR_ID: [u8; 16] = [
@@ -17,47 +17,51 @@ pub(super) const VENDOR_ID: [u8; 16] = [
 ];
 
 /// Returns whether `payloads` contain the NAT traversal vendor ID.
-pub(crate) fn is_announced(payloads: &Payloads<'_>) -> bool {
+pub(crate) fn has_vendor_id(payloads: &Payloads<'_>) -> bool {
     let mut vendor_ids = payloads.bodies(PayloadType::VENDOR_ID);
     vendor_ids.any(|id| id == VENDOR_ID)
 }
 
 /// Inputs of the NAT-D hashes, including both endpoints as seen locally.
-pub(crate) struct Discovery {
+pub(crate) struct NatDiscovery {
     pub(crate) hash: HashAlgorithm,
     pub(crate) cookies: Cookies,
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
 }
 
-impl Discovery {
+impl NatDiscovery {
     /// Computes the NAT-D payload body for an endpoint (RFC 3947 §3.2).
-    fn digest(&self, end: SocketAddr) -> Vec<u8> {
-        let address = match end.ip().to_canonical() {
+    fn digest(&self, endpoint: SocketAddr) -> Vec<u8> {
+        let address = match endpoint.ip().to_canonical() {
             IpAddr::V4(address) => address.octets().to_vec(),
             IpAddr::V6(address) => address.octets().to_vec(),
         };
-        let parts: [&[u8]; 3] = [&self.cookies.spi().0, &address, &end.port().to_be_bytes()];
+        let parts: [&[u8]; 3] = [
+            &self.cookies.spi().0,
+            &address,
+            &endpoint.port().to_be_bytes(),
+        ];
         self.hash.digest(&parts).as_ref().to_vec()
     }
 
     /// Appends the NAT-D payloads of main mode message 3 or 4, with the remote endpoint first.
-    pub(crate) fn push(&self, chain: &mut Chain) -> Result<(), WriteError> {
-        chain.push_octets(PayloadType::NAT_DISCOVERY, &self.digest(self.remote))?;
-        chain.push_octets(PayloadType::NAT_DISCOVERY, &self.digest(self.local))
+    pub(crate) fn push_payloads(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
+        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.digest(self.remote))?;
+        chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.digest(self.local))
     }
 
     /// Detects a NAT from the peer's NAT-D payloads, which may list several source addresses.
     /// Reports no NAT if the payloads are absent.
-    pub(crate) fn compare(&self, payloads: &Payloads<'_>) -> Found {
+    pub(crate) fn detect(&self, payloads: &Payloads<'_>) -> NatDetection {
         let mut digests = payloads.bodies(PayloadType::NAT_DISCOVERY).peekable();
-        let (Some(ours), Some(_)) = (digests.next(), digests.peek()) else {
-            return Found::default();
+        let (Some(local_digest), Some(_)) = (digests.next(), digests.peek()) else {
+            return NatDetection::default();
         };
         let peer = self.digest(self.remote);
-        Found {
-            ourselves: ours != self.digest(self.local),
-            peer: !digests.any(|digest| digest == peer),
+        NatDetection {
+            local_behind_nat: local_digest != self.digest(self.local),
+            peer_behind_nat: !digests.any(|digest| digest == peer),
         }
     }
 }

@@ -4,26 +4,27 @@ use gikev2::wire::reader::Reader;
 use gikev2::wire::{ParseError, WriteError};
 
 use crate::crypto::{AesKeyLength, HashAlgorithm, KeyExchangeGroup};
-use crate::wire::attribute::{Attributes, Choice};
-use crate::wire::error::expect;
+use crate::wire::attribute::{Attributes, EnumAttribute};
+use crate::wire::error::expect_u8;
 use crate::wire::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal, Writer};
 
 const KEY_IKE: u8 = 1;
 
-const ENCRYPTION: Choice<()> = Choice::new(1, "encryption", "7 (AES-CBC)", &[(7, ())]);
-const HASH: Choice<HashAlgorithm> = Choice::new(
+const ENCRYPTION: EnumAttribute<()> =
+    EnumAttribute::new(1, "encryption", "7 (AES-CBC)", &[(7, ())]);
+const HASH: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     2,
     "hash",
     "2 (SHA-1) or 4 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (4, HashAlgorithm::Sha256)],
 );
-const AUTHENTICATION: Choice<Method> = Choice::new(
+const AUTHENTICATION: EnumAttribute<AuthMethod> = EnumAttribute::new(
     3,
     "authentication",
     "1 (pre-shared key) or 3 (RSA signatures)",
-    &[(1, Method::PreSharedKey), (3, Method::Signature)],
+    &[(1, AuthMethod::PreSharedKey), (3, AuthMethod::Signature)],
 );
-const GROUP: Choice<KeyExchangeGroup> = Choice::new(
+const GROUP: EnumAttribute<KeyExchangeGroup> = EnumAttribute::new(
     4,
     "group",
     "14 (MODP-2048) or 19 (P-256)",
@@ -33,14 +34,14 @@ const GROUP: Choice<KeyExchangeGroup> = Choice::new(
     ],
 );
 const LIFE_TYPE: u16 = 11;
-const SECONDS: u16 = 1;
+const LIFE_TYPE_SECONDS: u16 = 1;
 const LIFE_DURATION: u16 = 12;
-const KEY_LENGTH: Choice<AesKeyLength> =
-    Choice::new(14, "key length", "128 or 256", AesKeyLength::BY_BITS);
+const KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(14, "key length", "128 or 256", AesKeyLength::BY_BITS);
 
 /// Phase 1 authentication method, which applies to both peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Method {
+pub(crate) enum AuthMethod {
     PreSharedKey,
     /// RSA signatures with certificates.
     Signature,
@@ -92,10 +93,10 @@ impl Proposal {
     ///
     /// # Errors
     /// [`ParseError`] if the transform is malformed or uses an unsupported algorithm.
-    fn parse(transform: &[u8]) -> Result<(Self, Method), ParseError> {
+    fn parse(transform: &[u8]) -> Result<(Self, AuthMethod), ParseError> {
         let mut reader = Reader::new(transform);
         reader.u8("transform number")?;
-        expect(&mut reader, "transform ID", KEY_IKE, "1 (KEY_IKE)")?;
+        expect_u8(&mut reader, "transform ID", KEY_IKE, "1 (KEY_IKE)")?;
         reader.take("transform reserved", 2)?;
         let attributes = Attributes::parse(&mut reader)?;
         ENCRYPTION.required(&attributes)?;
@@ -109,10 +110,10 @@ impl Proposal {
     }
 
     /// Encodes this proposal as the body of a Transform payload.
-    fn transform(
+    fn encode_transform(
         self,
         number: u8,
-        method: Method,
+        method: AuthMethod,
         lifetime_seconds: u32,
     ) -> Result<Vec<u8>, WriteError> {
         let mut writer = Writer::new();
@@ -124,21 +125,21 @@ impl Proposal {
         HASH.write(&mut writer, self.hash);
         AUTHENTICATION.write(&mut writer, method);
         GROUP.write(&mut writer, self.group);
-        writer.short_attribute(LIFE_TYPE, SECONDS);
+        writer.short_attribute(LIFE_TYPE, LIFE_TYPE_SECONDS);
         writer.long_attribute(LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
-        Ok(writer.octets().to_vec())
+        Ok(writer.as_bytes().to_vec())
     }
 }
 
 /// Builds the member's phase 1 SA offer, with one transform per proposal.
-pub(crate) fn offer(
+pub(crate) fn build_offer(
     proposals: &[Proposal],
-    method: Method,
+    method: AuthMethod,
     lifetime_seconds: u32,
 ) -> Result<Phase1Offer, WriteError> {
     let transforms = (1..=u8::MAX)
         .zip(proposals)
-        .map(|(number, proposal)| proposal.transform(number, method, lifetime_seconds))
+        .map(|(number, proposal)| proposal.encode_transform(number, method, lifetime_seconds))
         .collect::<Result<_, _>>()?;
     Ok(Phase1Offer {
         doi: DOI_GROUP,
@@ -154,27 +155,27 @@ pub(crate) fn offer(
 
 /// Selects the first proposal in `accepted` that `offer` contains with `method`. Also returns the
 /// SA for the response: the offer reduced to the selected transform, with its attributes unchanged.
-pub(crate) fn choose(
+pub(crate) fn select_proposal(
     offer: &Phase1Offer,
     accepted: &[Proposal],
-    method: Method,
+    method: AuthMethod,
 ) -> Option<(Proposal, Phase1Offer)> {
-    accepted.iter().find_map(|wanted| {
+    accepted.iter().find_map(|candidate| {
         let proposals = offer.proposals.iter();
         proposals
             .filter(|proposal| proposal.protocol == PROTOCOL_ISAKMP)
             .find_map(|proposal| {
                 let mut transforms = proposal.transforms.iter();
                 let transform =
-                    transforms.find(|it| Proposal::parse(it) == Ok((*wanted, method)))?;
-                let answer = Phase1Offer {
+                    transforms.find(|it| Proposal::parse(it) == Ok((*candidate, method)))?;
+                let response = Phase1Offer {
                     proposals: vec![Phase1Proposal {
                         transforms: vec![transform.clone()],
                         ..proposal.clone()
                     }],
                     ..offer.clone()
                 };
-                Some((*wanted, answer))
+                Some((*candidate, response))
             })
     })
 }

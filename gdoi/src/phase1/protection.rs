@@ -5,14 +5,14 @@ use gikev2::Secret;
 use gikev2::wire::WriteError;
 use zeroize::Zeroizing;
 
-use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv, last_block};
+use crate::crypto::{BLOCK_LEN, CbcKey, HashAlgorithm, Iv, last_block};
 use crate::wire::{
-    Chain, Cookies, ENCRYPTED, End, ExchangeType, HEADER_LENGTH, Header, PayloadType, Payloads,
-    WireError,
+    Cookies, ExchangeType, FLAG_ENCRYPTED, HEADER_LENGTH, Header, PayloadChain, PayloadType,
+    Payloads, Trailer, WireError,
 };
 
 /// Keys that encrypt and authenticate messages on a phase 1 SA.
-pub(crate) struct Protection {
+pub(crate) struct MessageProtection {
     pub(crate) cookies: Cookies,
     pub(crate) hash: HashAlgorithm,
     /// SKEYID_a.
@@ -21,25 +21,30 @@ pub(crate) struct Protection {
 }
 
 /// A decrypted message. Its content is unauthenticated until the HASH payload is verified.
-pub(crate) struct Opened {
-    first: PayloadType,
-    octets: Zeroizing<Vec<u8>>,
+pub(crate) struct DecryptedMessage {
+    first_payload: PayloadType,
+    plaintext: Zeroizing<Vec<u8>>,
     /// The IV of the next message of the same exchange.
     pub(crate) next_iv: Iv,
 }
 
-impl Opened {
+impl DecryptedMessage {
     pub(crate) fn payloads(&self) -> Result<Payloads<'_>, WireError> {
-        let payloads = Payloads::parse(self.first, &self.octets, HEADER_LENGTH, End::Padded);
+        let payloads = Payloads::parse(
+            self.first_payload,
+            &self.plaintext,
+            HEADER_LENGTH,
+            Trailer::Padding,
+        );
         Ok(payloads?)
     }
 }
 
-impl Protection {
+impl MessageProtection {
     /// Derives the initial IV of an exchange from its message ID and the last ciphertext block of
     /// main mode.
-    pub(crate) fn first_iv(&self, last: Iv, message_id: u32) -> Iv {
-        iv(self.hash, &[&last, &message_id.to_be_bytes()])
+    pub(crate) fn first_iv(&self, last_block: Iv, message_id: u32) -> Iv {
+        derive_iv(self.hash, &[&last_block, &message_id.to_be_bytes()])
     }
 
     /// Computes the HASH over the message ID, the nonces and the payloads that follow the HASH
@@ -56,22 +61,22 @@ impl Protection {
         exchange: ExchangeType,
         message_id: u32,
         iv: Iv,
-        chain: &Chain,
+        chain: &PayloadChain,
     ) -> Result<(Vec<u8>, Iv), WriteError> {
-        let failed = WriteError::Invalid {
+        let error = WriteError::Invalid {
             field: "encrypted message",
             expected: "a non-empty plaintext that the cipher accepts",
         };
-        let encrypted = self.cipher.encrypt(&iv, chain.octets()).ok_or(failed)?;
+        let encrypted = self.cipher.encrypt(&iv, chain.as_bytes()).ok_or(error)?;
         let header = Header {
             cookies: self.cookies,
-            next_payload: chain.first(),
+            next_payload: chain.first_payload_type(),
             exchange,
-            flags: ENCRYPTED,
+            flags: FLAG_ENCRYPTED,
             message_id,
         };
-        let next_iv = last_block(&encrypted).ok_or(failed)?;
-        Ok((header.message(&encrypted)?, next_iv))
+        let next_iv = last_block(&encrypted).ok_or(error)?;
+        Ok((header.build_message(&encrypted)?, next_iv))
     }
 
     /// Prepends a HASH payload to `content` and encrypts the result with [`Self::seal`]. The hash
@@ -82,39 +87,44 @@ impl Protection {
         message_id: u32,
         iv: Iv,
         nonces: &[u8],
-        content: &Chain,
+        content: &PayloadChain,
     ) -> Result<(Vec<u8>, Iv), WriteError> {
-        let hash = self.hash(message_id, nonces, content.octets());
-        let mut chain = Chain::new();
-        chain.push_octets(PayloadType::HASH, hash.as_bytes())?;
+        let hash = self.hash(message_id, nonces, content.as_bytes());
+        let mut chain = PayloadChain::new();
+        chain.push_bytes(PayloadType::HASH, hash.as_bytes())?;
         chain.append(content);
         self.seal(exchange, message_id, iv, &chain)
     }
 
     /// Decrypts `datagram`, given its parsed `header`. Returns `None` if the Encryption flag is not
     /// set or the ciphertext is not block-aligned.
-    pub(crate) fn open(&self, header: &Header, iv: Iv, datagram: &[u8]) -> Option<Opened> {
+    pub(crate) fn open(
+        &self,
+        header: &Header,
+        iv: Iv,
+        datagram: &[u8],
+    ) -> Option<DecryptedMessage> {
         let encrypted = datagram.get(HEADER_LENGTH..)?;
         if !header.is_encrypted() {
             return None;
         }
-        Some(Opened {
-            first: header.next_payload,
-            octets: self.cipher.decrypt(&iv, encrypted)?,
+        Some(DecryptedMessage {
+            first_payload: header.next_payload,
+            plaintext: self.cipher.decrypt(&iv, encrypted)?,
             next_iv: last_block(encrypted)?,
         })
     }
 
     /// Verifies the HASH of a decrypted message and returns its payloads. Returns `None` if
     /// verification fails.
-    pub(crate) fn verified<'a>(
+    pub(crate) fn verify_hash<'a>(
         &self,
         message_id: u32,
         nonces: &[u8],
-        opened: &'a Opened,
+        decrypted: &'a DecryptedMessage,
     ) -> Option<Payloads<'a>> {
-        let payloads = opened.payloads().ok()?;
-        let (hash, covered) = payloads.hashed().ok()?;
+        let payloads = decrypted.payloads().ok()?;
+        let (hash, covered) = payloads.split_hash().ok()?;
         self.hash(message_id, nonces, covered)
             .matches(hash)
             .then_some(payloads)
@@ -122,9 +132,9 @@ impl Protection {
 }
 
 /// Derives an IV by truncating the hash of `parts` to the block size.
-pub(super) fn iv(hash: HashAlgorithm, parts: &[&[u8]]) -> Iv {
+pub(super) fn derive_iv(hash: HashAlgorithm, parts: &[&[u8]]) -> Iv {
     let digest = hash.digest(parts);
-    let mut iv = [0; BLOCK];
-    iv.copy_from_slice(&digest.as_ref()[..BLOCK]);
+    let mut iv = [0; BLOCK_LEN];
+    iv.copy_from_slice(&digest.as_ref()[..BLOCK_LEN]);
     iv
 }

@@ -8,12 +8,12 @@ use gikev2::wire::{Field, Identification, RekeySpi, WriteError};
 
 use super::Kek;
 use crate::crypto::HashAlgorithm;
-use crate::phase1::main_mode::clear_payloads;
-use crate::wire::{Chain, ExchangeType, Header, PayloadType, WireError};
+use crate::phase1::main_mode::parse_unencrypted_payloads;
+use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
 /// Accepted values of the key length input (in bits) to the acknowledgement key derivation. The
 /// first value is used for sending.
-const KEY_LENGTHS: [u16; 2] = [512, 256];
+const ACK_KEY_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Acknowledgement {
     /// Identity claimed by the acknowledging member.
     pub identity: Identification,
     hash: Vec<u8>,
-    covered: Vec<u8>,
+    hashed_bytes: Vec<u8>,
 }
 
 /// Builds the acknowledgement for the PUSH with number `sequence` under `kek`, without the non-ESP
@@ -33,14 +33,14 @@ pub struct Acknowledgement {
 ///
 /// # Errors
 /// [`WriteError`] if the identity is too long.
-pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8>, WriteError> {
-    let mut content = Chain::new();
-    content.push_octets(PayloadType::SEQUENCE_NUMBER, &number.to_be_bytes())?;
-    content.push_octets(PayloadType::IDENTIFICATION, &identity.body())?;
-    let key = kek.acknowledgement_key(KEY_LENGTHS[0]);
-    let hash = HashAlgorithm::Sha256.hmac(key.as_bytes(), &[content.octets()]);
-    let mut chain = Chain::new();
-    chain.push_octets(PayloadType::HASH, hash.as_bytes())?;
+pub fn build(kek: &Kek, sequence: u32, identity: &Identification) -> Result<Vec<u8>, WriteError> {
+    let mut content = PayloadChain::new();
+    content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
+    content.push_bytes(PayloadType::IDENTIFICATION, &identity.body())?;
+    let key = kek.acknowledgement_key(ACK_KEY_BITS[0]);
+    let hash = HashAlgorithm::Sha256.hmac(key.as_bytes(), &[content.as_bytes()]);
+    let mut chain = PayloadChain::new();
+    chain.push_bytes(PayloadType::HASH, hash.as_bytes())?;
     chain.append(&content);
     let header = Header {
         cookies: kek.spi.into(),
@@ -49,7 +49,7 @@ pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8
         flags: 0,
         message_id: 0,
     };
-    header.write_clear(&chain)
+    header.write_unencrypted(&chain)
 }
 
 /// Parses an acknowledgement whose non-ESP marker has been removed.
@@ -59,17 +59,17 @@ pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
-        let (field, found) = (Field::at("exchange type", 18), header.exchange.0);
+        let (field, found) = (Field::new("exchange type", 18), header.exchange.0);
         return Err(field.invalid("35 (GROUPKEY-PUSH-ACK)", found).into());
     }
-    let payloads = clear_payloads(&header, message)?;
-    let (hash, covered) = payloads.hashed()?;
+    let payloads = parse_unencrypted_payloads(&header, message)?;
+    let (hash, hashed_bytes) = payloads.split_hash()?;
     Ok(Acknowledgement {
         spi: header.cookies.spi(),
         sequence: payloads.sequence_number()?,
         identity: payloads.identification()?,
         hash: hash.to_vec(),
-        covered: covered.to_vec(),
+        hashed_bytes: hashed_bytes.to_vec(),
     })
 }
 
@@ -78,10 +78,10 @@ impl Acknowledgement {
     #[must_use]
     pub fn verify(&self, kek: &Kek) -> bool {
         self.spi == kek.spi
-            && KEY_LENGTHS.into_iter().any(|bits| {
+            && ACK_KEY_BITS.into_iter().any(|bits| {
                 let key = kek.acknowledgement_key(bits);
                 HashAlgorithm::Sha256
-                    .hmac(key.as_bytes(), &[&self.covered])
+                    .hmac(key.as_bytes(), &[&self.hashed_bytes])
                     .matches(&self.hash)
             })
     }

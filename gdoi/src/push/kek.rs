@@ -3,10 +3,10 @@
 use gikev2::Secret;
 use gikev2::wire::RekeySpi;
 
-use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv};
+use crate::crypto::{BLOCK_LEN, CbcKey, HashAlgorithm, Iv};
 
 /// NUL-terminated label that precedes the SPI in the acknowledgement key derivation (RFC 8263 §4).
-const LABEL: &[u8] = b"GROUPKEY-PUSH ACK\0";
+const ACK_KEY_LABEL: &[u8] = b"GROUPKEY-PUSH ACK\0";
 
 /// SPI, IV and key of a KEK.
 pub struct Kek {
@@ -20,7 +20,7 @@ impl Kek {
     /// Creates a KEK from a 16-byte IV followed by a 16- or 32-byte key. Returns `None` for any
     /// other length.
     pub fn new(spi: RekeySpi, iv_and_key: &Secret) -> Option<Self> {
-        let (iv, key) = iv_and_key.as_bytes().split_first_chunk::<BLOCK>()?;
+        let (iv, key) = iv_and_key.as_bytes().split_first_chunk::<BLOCK_LEN>()?;
         Some(Self {
             spi,
             iv: *iv,
@@ -37,7 +37,7 @@ impl Kek {
     /// Derives the MAC key for acknowledgements. The length input `bits` is a parameter because
     /// RFC 8263 §4 specifies it inconsistently.
     pub(super) fn acknowledgement_key(&self, bits: u16) -> Secret {
-        let parts: [&[u8]; 3] = [LABEL, &self.spi.0, &bits.to_be_bytes()];
+        let parts: [&[u8]; 3] = [ACK_KEY_LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)
     }
 }

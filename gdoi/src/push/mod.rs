@@ -14,4 +14,4 @@ pub use error::PushError;
 pub use kek::Kek;
 
 /// Prefix of the signed data in a PUSH. It has no NUL terminator.
-const SIGNED: &[u8] = b"rekey";
+const SIGNATURE_PREFIX: &[u8] = b"rekey";

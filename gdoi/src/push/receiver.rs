@@ -10,51 +10,51 @@ use gikev2::wire::{Identification, RekeySpi};
 use super::{Kek, PushError};
 use crate::crypto::{HashAlgorithm, VerifyingKey};
 use crate::registration::Registration;
-use crate::wire::{Header, KekKeys, KekPolicy, Traffic};
+use crate::wire::{Header, KekKeys, KekPolicy, TekSelector};
 
-pub use message::{Accepted, Deletes, Received};
+pub use message::{AcceptedPush, Deletes, PushOutcome};
 
 /// Maximum number of KEKs kept at once. This covers the active KEK, its successor and recently
 /// replaced KEKs.
-const MOST_KEKS: usize = 4;
+const MAX_KEKS: usize = 4;
 
 /// Time for which an expired or deleted KEK is kept. Retransmissions of its last rekey may arrive
 /// late and must still be acknowledged.
-const AFTER_ITS_END: Duration = Duration::from_secs(60);
+const EXPIRED_KEK_RETENTION: Duration = Duration::from_secs(60);
 
 /// Receiver of PUSH messages for one group. Holds the group's KEKs.
 pub struct Receiver {
     /// Known KEKs, oldest first.
-    keks: Vec<Held>,
+    keks: Vec<KekState>,
     /// Member identity sent in acknowledgements.
     identity: Identification,
     /// Traffic that the last authenticated but rejected PUSH requires to be protected.
-    refused: Vec<Traffic>,
+    rejected_traffic: Vec<TekSelector>,
 }
 
 /// A member's position in the rekey sequence: the SPI of the newest KEK and the last sequence
 /// number under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position(RekeySpi, Option<u32>);
+pub struct RekeyPosition(RekeySpi, Option<u32>);
 
 /// A KEK with its signature key, lifetime and replay state.
-struct Held {
+struct KekState {
     kek: Kek,
     signature_hash: HashAlgorithm,
     signature_key: VerifyingKey,
-    acknowledged: bool,
+    ack_requested: bool,
     /// Last known sequence number under this KEK, if any.
-    last: Option<u32>,
+    last_sequence: Option<u32>,
     /// Sequence number and SHA-256 hash of the last applied PUSH, used to acknowledge its
     /// retransmissions.
-    applied: Option<(u32, [u8; 32])>,
+    last_applied: Option<(u32, [u8; 32])>,
     /// Time at which the KEK expires or was deleted.
-    end: Instant,
+    expires_at: Instant,
     /// Whether the KEK was deleted. New messages under a deleted KEK are rejected.
     deleted: bool,
 }
 
-impl Held {
+impl KekState {
     /// Creates the state for a KEK from its policy and keys. Uses `inherited` to verify signatures
     /// if `keys` has no signature key.
     fn new(
@@ -74,16 +74,16 @@ impl Held {
             kek,
             signature_hash: policy.signature_hash,
             signature_key,
-            acknowledged: policy.acknowledged,
-            last: None,
-            applied: None,
-            end: now + Duration::from_secs(policy.lifetime_seconds.into()),
+            ack_requested: policy.ack_requested,
+            last_sequence: None,
+            last_applied: None,
+            expires_at: now + Duration::from_secs(policy.lifetime_seconds.into()),
             deleted: false,
         })
     }
 
-    fn is_over(&self, now: Instant) -> bool {
-        now >= self.end + AFTER_ITS_END
+    fn is_past_retention(&self, now: Instant) -> bool {
+        now >= self.expires_at + EXPIRED_KEK_RETENTION
     }
 }
 
@@ -99,9 +99,9 @@ impl Receiver {
         let mut receiver = Self {
             keks: Vec::new(),
             identity: Identification::address(registration.address),
-            refused: Vec::new(),
+            rejected_traffic: Vec::new(),
         };
-        receiver.handle_registration(now, registration)?;
+        receiver.apply_registration(now, registration)?;
         Ok((!receiver.keks.is_empty()).then_some(receiver))
     }
 
@@ -110,7 +110,7 @@ impl Receiver {
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
-    pub fn handle_registration(
+    pub fn apply_registration(
         &mut self,
         now: Instant,
         registration: &Registration,
@@ -118,31 +118,38 @@ impl Receiver {
         let (Some(policy), Some(keys)) = (&registration.policy.kek, &registration.keys.kek) else {
             return Ok(());
         };
-        let mut held = Held::new(now, policy, keys, None).map_err(PushError::Setup)?;
+        let mut state = KekState::new(now, policy, keys, None).map_err(PushError::Setup)?;
         // Treat sequence number 0 as "no PUSH yet", because some key servers number their first
         // PUSH 0.
-        held.last = registration.sequence.filter(|sequence| *sequence > 0);
-        if let Some(index) = self.position(held.kek.spi) {
+        state.last_sequence = registration.sequence.filter(|sequence| *sequence > 0);
+        if let Some(index) = self.kek_index(state.kek.spi) {
             let known = self.keks.remove(index);
-            if known.kek.matches(&keys.iv_and_key) && known.last >= held.last {
-                let end = if known.deleted { known.end } else { held.end };
-                held = Held { end, ..known };
+            if known.kek.matches(&keys.iv_and_key) && known.last_sequence >= state.last_sequence {
+                let expires_at = if known.deleted {
+                    known.expires_at
+                } else {
+                    state.expires_at
+                };
+                state = KekState {
+                    expires_at,
+                    ..known
+                };
             }
         }
         self.identity = Identification::address(registration.address);
-        self.install(held);
+        self.install(state);
         Ok(())
     }
 
     /// Returns the current position in the rekey sequence, or `None` if there is no KEK.
-    pub fn progress(&self) -> Option<Position> {
+    pub fn progress(&self) -> Option<RekeyPosition> {
         let newest = self.keks.last()?;
-        Some(Position(newest.kek.spi, newest.last))
+        Some(RekeyPosition(newest.kek.spi, newest.last_sequence))
     }
 
     /// Returns whether the receiver already has the KEK of `registration`, with the same key.
-    pub fn knows(&self, registration: &Registration) -> bool {
-        self.held_for(registration).is_some()
+    pub fn has_kek_of(&self, registration: &Registration) -> bool {
+        self.find_kek(registration).is_some()
     }
 
     /// Returns whether the receiver has seen a later PUSH or a newer KEK than `registration`
@@ -151,57 +158,59 @@ impl Receiver {
     /// If so, and [`Self::progress`] has changed since the registration started, a rekey overtook
     /// the registration response. If it has not changed, the key server's state was rolled back.
     pub fn is_ahead_of(&self, registration: &Registration) -> bool {
-        let newest = self.keks.last().map(|held| held.kek.spi);
-        self.held_for(registration).is_some_and(|held| {
-            held.deleted || newest != Some(held.kek.spi) || held.last > registration.sequence
+        let newest = self.keks.last().map(|state| state.kek.spi);
+        self.find_kek(registration).is_some_and(|state| {
+            state.deleted
+                || newest != Some(state.kek.spi)
+                || state.last_sequence > registration.sequence
         })
     }
 
-    fn held_for(&self, registration: &Registration) -> Option<&Held> {
+    fn find_kek(&self, registration: &Registration) -> Option<&KekState> {
         let keys = registration.keys.kek.as_ref()?;
-        let held = self.keks.get(self.position(keys.spi)?)?;
-        held.kek.matches(&keys.iv_and_key).then_some(held)
+        let state = self.keks.get(self.kek_index(keys.spi)?)?;
+        state.kek.matches(&keys.iv_and_key).then_some(state)
     }
 
     /// Takes the traffic selectors of the PUSH that [`Self::handle`] just rejected with
     /// [`PushError::Unreadable`] or [`PushError::Content`]. This traffic must not be sent
     /// unencrypted.
-    pub fn take_refused_traffic(&mut self) -> Vec<Traffic> {
-        std::mem::take(&mut self.refused)
+    pub fn take_rejected_traffic(&mut self) -> Vec<TekSelector> {
+        std::mem::take(&mut self.rejected_traffic)
     }
 
-    fn position(&self, spi: RekeySpi) -> Option<usize> {
-        self.keks.iter().position(|held| held.kek.spi == spi)
+    fn kek_index(&self, spi: RekeySpi) -> Option<usize> {
+        self.keks.iter().position(|state| state.kek.spi == spi)
     }
 
-    fn install(&mut self, held: Held) {
-        if self.keks.len() >= MOST_KEKS {
+    fn install(&mut self, state: KekState) {
+        if self.keks.len() >= MAX_KEKS {
             self.keks.remove(0);
         }
-        self.keks.push(held);
+        self.keks.push(state);
     }
 
     /// Returns whether `message` (without the non-ESP marker) has the SPI of one of this receiver's
     /// KEKs. Used to dispatch messages to groups.
-    pub fn owns(&self, message: &[u8]) -> bool {
-        Header::parse(message).is_ok_and(|header| self.position(header.cookies.spi()).is_some())
+    pub fn matches_message(&self, message: &[u8]) -> bool {
+        Header::parse(message).is_ok_and(|header| self.kek_index(header.cookies.spi()).is_some())
     }
 
     /// Removes expired and deleted KEKs whose retention period has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.keks.retain(|held| !held.is_over(now));
+        self.keks.retain(|state| !state.is_past_retention(now));
     }
 
     /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let end = self.keks.iter().map(|held| held.end).min()?;
-        Some((end + AFTER_ITS_END, "end of a KEK"))
+        let expires_at = self.keks.iter().map(|state| state.expires_at).min()?;
+        Some((expires_at + EXPIRED_KEK_RETENTION, "end of a KEK"))
     }
 
     /// Returns the SPI and expiry time of the newest KEK that is not deleted. The member must
     /// receive a new KEK or register again before that time.
-    pub fn current(&self) -> Option<(RekeySpi, Instant)> {
-        let newest = self.keks.iter().rev().find(|held| !held.deleted)?;
-        Some((newest.kek.spi, newest.end))
+    pub fn active_kek(&self) -> Option<(RekeySpi, Instant)> {
+        let newest = self.keks.iter().rev().find(|state| !state.deleted)?;
+        Some((newest.kek.spi, newest.expires_at))
     }
 }

@@ -7,12 +7,12 @@ use gikev2::Entropy;
 use gikev2::wire::WriteError;
 use gikev2::wire::payload::PAYLOAD_HEADER_LENGTH;
 
-use super::{Kek, SIGNED};
+use super::{Kek, SIGNATURE_PREFIX};
 use crate::crypto::{SignatureError, SigningKey};
-use crate::group_keys::{self, Extent};
+use crate::group_keys::{self, DownloadKind};
 use crate::wire::{
-    Chain, Delete, ENCRYPTED, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload,
-    PayloadType,
+    Delete, ExchangeType, FLAG_ENCRYPTED, GroupPolicy, HEADER_LENGTH, Header, KeyDownload,
+    PayloadChain, PayloadType,
 };
 
 /// Content of a PUSH to be built.
@@ -49,42 +49,46 @@ pub fn build(
     key: &SigningKey,
     entropy: &mut dyn Entropy,
 ) -> Result<Vec<u8>, BuildError> {
-    let mut chain = payloads(message)?;
+    let mut chain = build_payloads(message)?;
     let signature_length = key.signature_length();
-    chain.push_octets(PayloadType::SIGNATURE, &vec![0; signature_length])?;
+    chain.push_bytes(PayloadType::SIGNATURE, &vec![0; signature_length])?;
     let header = Header {
         cookies: kek.spi.into(),
-        next_payload: chain.first(),
+        next_payload: chain.first_payload_type(),
         exchange: ExchangeType::GROUPKEY_PUSH,
-        flags: ENCRYPTED,
+        flags: FLAG_ENCRYPTED,
         message_id: 0,
     };
     // The length in the signed header includes the signature but not the padding. RFC 6407 §4
     // leaves this unspecified, so follow the reference implementation.
-    let length = HEADER_LENGTH.saturating_add(chain.octets().len());
-    let signed = chain.octets().len() - PAYLOAD_HEADER_LENGTH - signature_length;
+    let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
+    let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(
-        &[SIGNED, &header.to_bytes(length)?, &chain.octets()[..signed]],
+        &[
+            SIGNATURE_PREFIX,
+            &header.to_bytes(length)?,
+            &chain.as_bytes()[..signed],
+        ],
         entropy,
     )?;
     if signature.len() != signature_length {
         return Err(SignatureError::Signing.into());
     }
-    chain.replace_end(&signature);
-    let encrypted = kek.key.encrypt(&kek.iv, chain.octets());
+    chain.overwrite_tail(&signature);
+    let encrypted = kek.key.encrypt(&kek.iv, chain.as_bytes());
     let encrypted = encrypted.ok_or(SignatureError::Signing)?;
-    Ok(header.message(&encrypted)?)
+    Ok(header.build_message(&encrypted)?)
 }
 
-fn payloads(message: &PushMessage<'_>) -> Result<Chain, BuildError> {
-    let mut chain = Chain::new();
+fn build_payloads(message: &PushMessage<'_>) -> Result<PayloadChain, BuildError> {
+    let mut chain = PayloadChain::new();
     let sequence = message.sequence.to_be_bytes();
-    chain.push_octets(PayloadType::SEQUENCE_NUMBER, &sequence)?;
+    chain.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence)?;
     for delete in message.deletes {
         chain.push(PayloadType::DELETE, |writer| delete.write(writer))?;
     }
     if let Some((policy, keys)) = message.update {
-        group_keys::check(policy, keys, Extent::Changes).map_err(BuildError::Keys)?;
+        group_keys::validate(policy, keys, DownloadKind::Incremental).map_err(BuildError::Keys)?;
         chain.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
             policy.write(writer)
         })?;

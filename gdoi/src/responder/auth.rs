@@ -3,105 +3,120 @@
 use gikev2::crypto::PeerCertificate;
 use gikev2::wire::Identification;
 
-use super::association::Unproven;
-use super::{Arrival, RejectReason, Responder, Turn};
+use super::association::AuthState;
+use super::{ExchangeContext, RejectReason, ReplyPath, Responder};
 use crate::crypto::Iv;
-use crate::phase1::Method;
+use crate::phase1::AuthMethod;
 use crate::phase1::keys::Role;
-use crate::phase1::main_mode::{proof_message, read_proof};
+use crate::phase1::main_mode::{build_psk_auth, verify_psk_auth};
 use crate::wire::{ExchangeType, Header};
 
 /// Result of successfully verifying main mode message 5.
-pub(super) struct Proven {
+pub(super) struct AuthenticatedPeer {
     pub(super) identity: Identification,
     pub(super) certificate: Option<PeerCertificate>,
     /// Main mode message 6, ready to send.
-    pub(super) answer: Vec<u8>,
+    pub(super) response: Vec<u8>,
     /// Last ciphertext block of main mode.
-    pub(super) last: Iv,
+    pub(super) last_block: Iv,
 }
 
 impl Responder {
     /// Authenticates the member from main mode message 5 and builds message 6.
-    pub(super) fn check_proof(
+    pub(super) fn authenticate(
         &self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
-        unproven: &mut Unproven,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
+        auth_state: &mut AuthState,
         header: &Header,
         message: &[u8],
-    ) -> Result<Proven, RejectReason> {
-        match unproven.method {
-            Method::PreSharedKey => self.check_hash(arrival, unproven, header, message),
-            Method::Signature => self.check_signature(turn, unproven, header, message),
+    ) -> Result<AuthenticatedPeer, RejectReason> {
+        match auth_state.method {
+            AuthMethod::PreSharedKey => {
+                self.authenticate_with_psk(reply_path, auth_state, header, message)
+            }
+            AuthMethod::Signature => {
+                self.authenticate_with_certificate(cx, auth_state, header, message)
+            }
         }
     }
 
-    fn check_hash(
+    fn authenticate_with_psk(
         &self,
-        arrival: Arrival,
-        unproven: &Unproven,
+        reply_path: ReplyPath,
+        auth_state: &AuthState,
         header: &Header,
         message: &[u8],
-    ) -> Result<Proven, RejectReason> {
-        let (keys, exchanged, iv) = (&unproven.keys, &unproven.exchanged, unproven.iv);
+    ) -> Result<AuthenticatedPeer, RejectReason> {
+        let (keys, transcript, iv) = (&auth_state.keys, &auth_state.transcript, auth_state.iv);
         // A wrong pre-shared key decrypts the message to garbage, so treat parse errors as
         // authentication failures.
-        let proven = read_proof(keys, Role::Initiator, exchanged, iv, header, message);
-        let proven = proven.ok().flatten();
-        let (claimed, last) = proven.ok_or(RejectReason::Authentication)?;
-        let address = arrival.remote.ip().to_canonical();
-        let identity = if self.config.pre_shared_keys.may_be(address, &claimed) {
+        let verified = verify_psk_auth(keys, Role::Initiator, transcript, iv, header, message);
+        let verified = verified.ok().flatten();
+        let (claimed, last_block) = verified.ok_or(RejectReason::Authentication)?;
+        let address = reply_path.remote.ip().to_canonical();
+        let identity = if self
+            .config
+            .pre_shared_keys
+            .allows_identity(address, &claimed)
+        {
             claimed
-        } else if unproven.behind_nat {
+        } else if auth_state.behind_nat {
             // The pre-shared key authenticates only the NAT's address. Trusting the claimed
             // identity would let the member impersonate any other member.
             Identification::address(address)
         } else {
             return Err(RejectReason::Identity);
         };
-        let own = self.config.identity.clone();
-        let own = own.unwrap_or_else(|| Identification::address(arrival.local.ip().to_canonical()));
-        let answer = proof_message(keys, Role::Responder, exchanged, &own, last);
-        let (answer, last) = answer.map_err(|_| RejectReason::Authentication)?;
-        Ok(Proven {
+        let local_identity = self.config.identity.clone();
+        let local_identity = local_identity
+            .unwrap_or_else(|| Identification::address(reply_path.local.ip().to_canonical()));
+        let response = build_psk_auth(
+            keys,
+            Role::Responder,
+            transcript,
+            &local_identity,
+            last_block,
+        );
+        let (response, last_block) = response.map_err(|_| RejectReason::Authentication)?;
+        Ok(AuthenticatedPeer {
             identity,
             certificate: None,
-            answer,
-            last,
+            response,
+            last_block,
         })
     }
 
     /// Verifies the member's certificate and signature. The key server signs message 6 only after
     /// this succeeds.
-    fn check_signature(
+    fn authenticate_with_certificate(
         &self,
-        turn: &mut Turn<'_>,
-        unproven: &mut Unproven,
+        cx: &mut ExchangeContext<'_>,
+        auth_state: &mut AuthState,
         header: &Header,
         message: &[u8],
-    ) -> Result<Proven, RejectReason> {
-        let own = self.config.certificate.as_ref();
-        let own = own.ok_or(RejectReason::NoCertificate)?;
-        let (keys, exchanged) = (&unproven.keys, &unproven.exchanged);
-        let opened = keys.protection.open(header, unproven.iv, message);
-        let opened = opened.ok_or(RejectReason::Authentication)?;
-        let payloads = opened.payloads()?;
-        let left = unproven.chains_left.checked_sub(1);
-        unproven.chains_left = left.ok_or(RejectReason::ExchangeLimit)?;
-        let (identity, certificate) = own
-            .verify(keys, Role::Initiator, exchanged, &payloads, self.unix_time)
+    ) -> Result<AuthenticatedPeer, RejectReason> {
+        let credentials = self.config.certificate.as_ref();
+        let credentials = credentials.ok_or(RejectReason::NoCertificate)?;
+        let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
+        let decrypted = keys.protection.open(header, auth_state.iv, message);
+        let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
+        let payloads = decrypted.payloads()?;
+        let remaining = auth_state.chain_validations_left.checked_sub(1);
+        auth_state.chain_validations_left = remaining.ok_or(RejectReason::ExchangeLimit)?;
+        let (identity, certificate) = credentials
+            .verify(keys, Role::Initiator, transcript, &payloads, self.unix_time)
             .map_err(RejectReason::Certificate)?;
         let exchange = ExchangeType::MAIN_MODE;
-        let (answer, last) = own
-            .prove(keys, Role::Responder, exchanged, turn.entropy)
-            .and_then(|chain| keys.protection.seal(exchange, 0, opened.next_iv, &chain))
+        let (response, last_block) = credentials
+            .build_auth_payloads(keys, Role::Responder, transcript, cx.entropy)
+            .and_then(|chain| keys.protection.seal(exchange, 0, decrypted.next_iv, &chain))
             .map_err(|_| RejectReason::NoCertificate)?;
-        Ok(Proven {
+        Ok(AuthenticatedPeer {
             identity,
             certificate: Some(certificate),
-            answer,
-            last,
+            response,
+            last_block,
         })
     }
 }

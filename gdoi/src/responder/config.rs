@@ -20,8 +20,8 @@ pub trait PreSharedKeys: Send + Sync {
     /// By default only the address itself is allowed, because members that share a key could
     /// otherwise impersonate each other. If the identity of a member behind a NAT is not allowed,
     /// that member is identified by `address` instead.
-    fn may_be(&self, address: IpAddr, identity: &Identification) -> bool {
-        phase1::is_address_of(identity, address)
+    fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
+        phase1::identity_matches_address(identity, address)
     }
 }
 
@@ -59,29 +59,29 @@ impl Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of half-open (unauthenticated) SAs.
-    pub half_open: usize,
+    pub max_half_open: usize,
     /// Maximum number of half-open SAs per IPv4 source address or IPv6 /64 prefix.
-    pub half_open_per_source: usize,
+    pub max_half_open_per_source: usize,
     /// Maximum time that an SA may stay half-open.
     pub half_open_lifetime: Duration,
     /// Maximum number of established SAs.
-    pub associations: usize,
+    pub max_associations: usize,
     /// Maximum number of established SAs per identity. At the limit, a new SA evicts that
     /// identity's oldest SA.
-    pub associations_per_peer: usize,
+    pub max_associations_per_peer: usize,
     /// Idle time after which an established SA is deleted.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            half_open: 4096,
-            half_open_per_source: 64,
+            max_half_open: 4096,
+            max_half_open_per_source: 64,
             half_open_lifetime: Duration::from_secs(30),
-            associations: 32_768,
-            associations_per_peer: 32,
-            idle: Duration::from_secs(60),
+            max_associations: 32_768,
+            max_associations_per_peer: 32,
+            idle_timeout: Duration::from_secs(60),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{Identification, IkeSpi, WriteError};
 
-use crate::phase1::{ProofError, Proposal};
+use crate::phase1::{CertificateAuthError, Proposal};
 use crate::wire::{ExchangeType, WireError};
 
 /// Handle to a registration. It becomes stale when the phase 1 SA is removed.
@@ -30,8 +30,8 @@ pub struct AssociationHandle(pub(super) IkeSpi);
 #[derive(Debug)]
 pub enum Event {
     /// An authenticated member requests a group's policy. Respond with [`super::Responder::offer`]
-    /// or [`super::Responder::reject`]. Do not change group state yet, because the request may be a
-    /// replay.
+    /// or [`super::Responder::report_rejection`]. Do not change group state yet, because the
+    /// request may be a replay.
     Registration {
         /// Handle to pass back when responding.
         handle: RegistrationHandle,
@@ -39,7 +39,7 @@ pub enum Event {
         request: Box<RegistrationRequest>,
     },
     /// The member accepted the policy, which also proves liveness. Admit it and call
-    /// [`super::Responder::deliver`], or call [`super::Responder::reject`].
+    /// [`super::Responder::deliver`], or call [`super::Responder::report_rejection`].
     Accepted {
         /// Handle to pass back when responding.
         handle: RegistrationHandle,
@@ -115,7 +115,7 @@ pub enum RejectReason {
     Authentication,
     /// The peer's certificate or signature is not acceptable.
     #[error("authentication failed: {0}")]
-    Certificate(ProofError),
+    Certificate(CertificateAuthError),
     /// The claimed identity is not allowed for the peer's address.
     #[error("the peer's identity is not allowed for its address")]
     Identity,
@@ -147,7 +147,7 @@ impl RejectReason {
 
 /// An error from responding to a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AnswerError {
+pub enum RespondError {
     /// The registration expects a different response, or its SA no longer exists.
     #[error("the registration is stale or expects a different response")]
     Stale,

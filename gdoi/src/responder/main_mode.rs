@@ -5,85 +5,91 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use gikev2::Entropy;
-use gikev2::responder::half_open::Room;
+use gikev2::responder::half_open::HalfOpenCapacity;
 use gikev2::wire::IkeSpi;
 
-use super::association::{Association, Chosen, Established, Request, State, Unproven};
-use super::{Arrival, Fate, RejectReason, Responder, Turn};
+use super::association::{
+    Association, AuthState, EstablishedSa, KeyExchangeState, ResponseCache, State,
+};
+use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 use crate::crypto::KeyExchange;
-use crate::phase1::keys::{Exchanged, Keys};
-use crate::phase1::main_mode::{clear_payloads, exchange_payloads};
-use crate::phase1::nat::{self, Discovery};
-use crate::phase1::{self, Method, NONCE_LENGTH, Phase1};
-use crate::wire::{Chain, Cookies, Header, PayloadType, Phase1Offer};
+use crate::phase1::keys::{Phase1Keys, Transcript};
+use crate::phase1::main_mode::{key_exchange_payloads, parse_unencrypted_payloads};
+use crate::phase1::nat::{self, NatDiscovery};
+use crate::phase1::{self, AuthMethod, NONCE_LENGTH, Phase1Sa};
+use crate::wire::{Cookies, Header, PayloadChain, PayloadType, Phase1Offer};
 
 /// Maximum number of certificate chain validations per SA. Each one costs signature verifications
 /// on behalf of an unauthenticated peer.
-const MOST_CHAINS: u8 = 4;
+const MAX_CHAIN_VALIDATIONS: u8 = 4;
 
 impl Responder {
     /// Processes main mode message 1.
-    pub(super) fn handle_opening(
+    pub(super) fn handle_first_message(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) {
-        let opening = (arrival.remote, header.cookies.initiator);
-        if let Some(cookie) = self.by_opening.get(&opening) {
+        let initiator_key = (reply_path.remote, header.cookies.initiator);
+        if let Some(cookie) = self.by_initiator.get(&initiator_key) {
             let association = self.associations.get_mut(cookie);
-            let repeated = association.filter(|it| it.request.is(message));
-            if let Some(answer) = repeated.and_then(|it| it.request.repeat(turn.now)) {
-                self.transmit(arrival, answer);
+            let retransmitted =
+                association.filter(|it| it.response_cache.is_retransmission(message));
+            if let Some(response) =
+                retransmitted.and_then(|it| it.response_cache.retransmit(cx.now))
+            {
+                self.transmit(reply_path, response);
             }
             return;
         }
-        if let Err(reason) = self.begin(turn, arrival, header, message) {
-            self.reject(arrival.remote, None, reason);
+        if let Err(reason) = self.create_half_open_sa(cx, reply_path, header, message) {
+            self.report_rejection(reply_path.remote, None, reason);
         }
     }
 
-    fn begin(
+    fn create_half_open_sa(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) -> Result<(), RejectReason> {
-        let address = arrival.remote.ip();
-        let (chosen, answer) = self.choose(address, header, message)?;
-        self.make_room(turn, arrival)?;
+        let address = reply_path.remote.ip();
+        let (ke_state, response) = self.negotiate(address, header, message)?;
+        self.ensure_capacity(cx, reply_path)?;
 
         let cookies = Cookies {
             initiator: header.cookies.initiator,
-            responder: self.fresh_cookie(turn.entropy),
+            responder: self.generate_cookie(cx.entropy),
         };
-        let mut chain = Chain::new();
-        let answer = chain
+        let mut chain = PayloadChain::new();
+        let response = chain
             .push(PayloadType::SECURITY_ASSOCIATION, |writer| {
-                answer.write(writer)
+                response.write(writer)
             })
-            .and_then(|()| phase1::push_vendor_ids(&mut chain, chosen.traverses_nat))
-            .and_then(|()| clear_header(cookies, header).write_clear(&chain));
+            .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
+            .and_then(|()| unencrypted_header(cookies, header).write_unencrypted(&chain));
         // Encoding should not fail, because the response echoes a part of a request that fit in one
         // datagram.
-        let answer = answer.map_err(|_| RejectReason::NoProposalChosen)?;
-        let mut request = Request::new(message);
-        self.transmit(arrival, request.answer(answer));
+        let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
+        let mut request = ResponseCache::new(message);
+        self.transmit(reply_path, request.store(response));
         let association = Association {
             cookies,
-            source: arrival.remote,
-            since: turn.now,
-            arrival,
-            state: State::Chosen(chosen),
-            request,
-            deadline: turn.now + self.config.limits.half_open_lifetime,
+            source: reply_path.remote,
+            created_at: cx.now,
+            reply_path,
+            state: State::AwaitingKeyExchange(ke_state),
+            response_cache: request,
+            deadline: cx.now + self.config.limits.half_open_lifetime,
         };
-        let opening = (arrival.remote, cookies.initiator);
-        self.by_opening.insert(opening, cookies.responder);
-        self.half_open.insert(turn.now, address, association.name());
-        self.settle(association, Fate::Keep);
+        let initiator_key = (reply_path.remote, cookies.initiator);
+        self.by_initiator.insert(initiator_key, cookies.responder);
+        self.half_open
+            .insert(cx.now, address, association.table_key());
+        self.apply_disposition(association, SaDisposition::Keep);
         Ok(())
     }
 
@@ -92,59 +98,68 @@ impl Responder {
     ///
     /// Routers offer all their methods to every peer, so a pre-shared key configured for `address`
     /// takes precedence over certificates.
-    fn choose(
+    fn negotiate(
         &self,
         address: IpAddr,
         header: &Header,
         message: &[u8],
-    ) -> Result<(Chosen, Phase1Offer), RejectReason> {
+    ) -> Result<(KeyExchangeState, Phase1Offer), RejectReason> {
         let key = self.config.pre_shared_keys.key(address.to_canonical());
         let key = key.map(drop).ok_or(RejectReason::UnknownAddress);
-        let own = self.config.certificate.as_ref();
-        let own = own.map(drop).ok_or(RejectReason::NoCertificate);
-        let payloads = clear_payloads(header, message)?;
-        let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION)?;
+        let certificate = self.config.certificate.as_ref();
+        let certificate = certificate.map(drop).ok_or(RejectReason::NoCertificate);
+        let payloads = parse_unencrypted_payloads(header, message)?;
+        let payload = payloads.exactly_one(PayloadType::SECURITY_ASSOCIATION)?;
         let offer = Phase1Offer::parse(&payload)?;
         let mut missing = None;
-        for (method, possible) in [(Method::PreSharedKey, key), (Method::Signature, own)] {
-            let choice = phase1::choose(&offer, &self.config.proposals, method);
-            match (choice, possible) {
+        for (method, available) in [
+            (AuthMethod::PreSharedKey, key),
+            (AuthMethod::Signature, certificate),
+        ] {
+            let choice = phase1::select_proposal(&offer, &self.config.proposals, method);
+            match (choice, available) {
                 (None, _) => {}
                 (Some(_), Err(reason)) => missing = missing.or(Some(reason)),
-                (Some((proposal, answer)), Ok(())) => {
-                    let chosen = Chosen {
+                (Some((proposal, response)), Ok(())) => {
+                    let ke_state = KeyExchangeState {
                         offer: payload.body().to_vec(),
                         proposal,
                         method,
-                        traverses_nat: nat::is_announced(&payloads),
+                        nat_traversal: nat::has_vendor_id(&payloads),
                     };
-                    return Ok((chosen, answer));
+                    return Ok((ke_state, response));
                 }
             }
         }
         Err(missing.unwrap_or(RejectReason::NoProposalChosen))
     }
 
-    fn make_room(&mut self, turn: &mut Turn<'_>, arrival: Arrival) -> Result<(), RejectReason> {
+    fn ensure_capacity(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
+    ) -> Result<(), RejectReason> {
         let limits = self.config.limits;
-        if self.associations.len() - self.half_open.total() >= limits.associations {
+        if self.associations.len() - self.half_open.total() >= limits.max_associations {
             return Err(RejectReason::AssociationLimit);
         }
-        let (most, per_source) = (limits.half_open, limits.half_open_per_source);
-        match self
-            .half_open
-            .room(turn.now, arrival.remote.ip(), most, per_source)
-        {
-            Room::Free => Ok(()),
-            Room::Full => Err(RejectReason::HalfOpenLimit),
-            Room::Evict(oldest) => {
-                self.end(oldest.1, turn.entropy);
+        let (max_half_open, per_source) = (limits.max_half_open, limits.max_half_open_per_source);
+        match self.half_open.check_capacity(
+            cx.now,
+            reply_path.remote.ip(),
+            max_half_open,
+            per_source,
+        ) {
+            HalfOpenCapacity::Free => Ok(()),
+            HalfOpenCapacity::Full => Err(RejectReason::HalfOpenLimit),
+            HalfOpenCapacity::Evict(oldest) => {
+                self.delete_sa(oldest.1, cx.entropy);
                 Ok(())
             }
         }
     }
 
-    fn fresh_cookie(&self, entropy: &mut dyn Entropy) -> IkeSpi {
+    fn generate_cookie(&self, entropy: &mut dyn Entropy) -> IkeSpi {
         let mut number = [0; 8];
         entropy.fill(&mut number);
         let mut number = u64::from_be_bytes(number);
@@ -163,39 +178,46 @@ impl Responder {
     /// request.
     pub(super) fn handle_main_mode(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         mut association: Association,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) -> Association {
-        if association.request.is(message) {
-            if let Some(answer) = association.request.repeat(turn.now) {
-                self.transmit(arrival, answer);
+        if association.response_cache.is_retransmission(message) {
+            if let Some(response) = association.response_cache.retransmit(cx.now) {
+                self.transmit(reply_path, response);
             }
             return association;
         }
         let (state, result) = match association.state {
-            State::Chosen(chosen) => match self.exchange(turn, arrival, &chosen, header, message) {
-                Ok((answer, unproven)) => (State::Exchanged(Box::new(unproven)), Ok(answer)),
-                Err(reason) => (State::Chosen(chosen), Err(reason)),
-            },
-            State::Exchanged(mut unproven) => {
-                match self.check_proof(turn, arrival, &mut unproven, header, message) {
-                    Ok(proven) => {
-                        let established = Established {
-                            proposal: unproven.proposal,
-                            phase1: Phase1::new(
-                                unproven.keys.protection,
-                                proven.last,
-                                proven.identity,
+            State::AwaitingKeyExchange(ke_state) => {
+                match self.handle_key_exchange(cx, reply_path, &ke_state, header, message) {
+                    Ok((response, auth_state)) => {
+                        (State::AwaitingAuth(Box::new(auth_state)), Ok(response))
+                    }
+                    Err(reason) => (State::AwaitingKeyExchange(ke_state), Err(reason)),
+                }
+            }
+            State::AwaitingAuth(mut auth_state) => {
+                match self.authenticate(cx, reply_path, &mut auth_state, header, message) {
+                    Ok(authenticated) => {
+                        let established = EstablishedSa {
+                            proposal: auth_state.proposal,
+                            phase1: Phase1Sa::new(
+                                auth_state.keys.protection,
+                                authenticated.last_block,
+                                authenticated.identity,
                             ),
-                            certificate: proven.certificate,
+                            certificate: authenticated.certificate,
                             pulls: BTreeMap::new(),
                         };
-                        (State::Established(Box::new(established)), Ok(proven.answer))
+                        (
+                            State::Established(Box::new(established)),
+                            Ok(authenticated.response),
+                        )
                     }
-                    Err(reason) => (State::Exchanged(unproven), Err(reason)),
+                    Err(reason) => (State::AwaitingAuth(auth_state), Err(reason)),
                 }
             }
             // Main mode has completed, so ignore this stale message.
@@ -206,96 +228,101 @@ impl Responder {
         };
         association.state = state;
         match result {
-            Ok(answer) => {
-                association.request = Request::new(message);
-                association.arrival = arrival;
-                self.transmit(arrival, association.request.answer(answer));
+            Ok(response) => {
+                association.response_cache = ResponseCache::new(message);
+                association.reply_path = reply_path;
+                self.transmit(reply_path, association.response_cache.store(response));
             }
-            Err(reason) => self.reject(arrival.remote, None, reason),
+            Err(reason) => self.report_rejection(reply_path.remote, None, reason),
         }
         association
     }
 
     /// Processes main mode message 3 and builds message 4.
-    fn exchange(
+    fn handle_key_exchange(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
-        chosen: &Chosen,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
+        ke_state: &KeyExchangeState,
         header: &Header,
         message: &[u8],
-    ) -> Result<(Vec<u8>, Unproven), RejectReason> {
-        let payloads = clear_payloads(header, message)?;
-        let public = payloads.one(PayloadType::KEY_EXCHANGE)?.body();
-        let member_nonce = phase1::nonce(&payloads)?;
-        let address = arrival.remote.ip().to_canonical();
-        let (proposal, method) = (chosen.proposal, chosen.method);
+    ) -> Result<(Vec<u8>, AuthState), RejectReason> {
+        let payloads = parse_unencrypted_payloads(header, message)?;
+        let public = payloads.exactly_one(PayloadType::KEY_EXCHANGE)?.body();
+        let member_nonce = phase1::parse_nonce(&payloads)?;
+        let address = reply_path.remote.ip().to_canonical();
+        let (proposal, method) = (ke_state.proposal, ke_state.method);
         let (pre_shared_key, certificate) = match method {
-            Method::PreSharedKey => {
+            AuthMethod::PreSharedKey => {
                 let key = self.config.pre_shared_keys.key(address);
                 (Some(key.ok_or(RejectReason::UnknownAddress)?), None)
             }
-            Method::Signature => (None, self.config.certificate.as_ref()),
+            AuthMethod::Signature => (None, self.config.certificate.as_ref()),
         };
-        let discovery = chosen.traverses_nat.then_some(Discovery {
+        let discovery = ke_state.nat_traversal.then_some(NatDiscovery {
             hash: proposal.hash,
             cookies: header.cookies,
-            local: arrival.local,
-            remote: arrival.remote,
+            local: reply_path.local,
+            remote: reply_path.remote,
         });
         let invalid = |_| RejectReason::KeyExchange;
-        let key_exchange = KeyExchange::new(proposal.group, turn.entropy).map_err(invalid)?;
+        let key_exchange = KeyExchange::new(proposal.group, cx.entropy).map_err(invalid)?;
         let shared = key_exchange.finish(public).map_err(invalid)?;
         let mut nonce = vec![0; NONCE_LENGTH];
-        turn.entropy.fill(&mut nonce);
-        let own = key_exchange.public_value();
-        let answer = exchange_payloads(own, &nonce, discovery.as_ref()).and_then(|mut chain| {
-            if let Some(own) = certificate {
-                own.push_requests(&mut chain)?;
-            }
-            clear_header(header.cookies, header).write_clear(&chain)
-        });
-        let answer = answer.map_err(|_| RejectReason::KeyExchange)?;
-        let exchanged = Exchanged {
+        cx.entropy.fill(&mut nonce);
+        let local = key_exchange.public_value();
+        let response =
+            key_exchange_payloads(local, &nonce, discovery.as_ref()).and_then(|mut chain| {
+                if let Some(local) = certificate {
+                    local.push_cert_requests(&mut chain)?;
+                }
+                unencrypted_header(header.cookies, header).write_unencrypted(&chain)
+            });
+        let response = response.map_err(|_| RejectReason::KeyExchange)?;
+        let transcript = Transcript {
             cookies: header.cookies,
-            offer: chosen.offer.clone(),
-            public: [public.to_vec(), own.to_vec()],
+            offer: ke_state.offer.clone(),
+            public_values: [public.to_vec(), local.to_vec()],
             nonces: [member_nonce.to_vec(), nonce],
         };
-        let keys = Keys::new(proposal, pre_shared_key, &shared, &exchanged)
+        let keys = Phase1Keys::new(proposal, pre_shared_key, &shared, &transcript)
             .ok_or(RejectReason::KeyExchange)?;
-        let iv = keys.first_iv(&exchanged);
-        let unproven = Unproven {
+        let iv = keys.first_iv(&transcript);
+        let auth_state = AuthState {
             proposal,
             method,
-            behind_nat: discovery.is_some_and(|it| it.compare(&payloads).peer),
-            chains_left: MOST_CHAINS,
+            behind_nat: discovery.is_some_and(|it| it.detect(&payloads).peer_behind_nat),
+            chain_validations_left: MAX_CHAIN_VALIDATIONS,
             keys,
-            exchanged,
+            transcript,
             iv,
         };
-        Ok((answer, unproven))
+        Ok((response, auth_state))
     }
 
     /// Moves a newly authenticated SA from the half-open table to the per-peer table. Evicts the
     /// peer's oldest SA if the peer exceeds its limit.
-    pub(super) fn count_proven(&mut self, turn: &mut Turn<'_>, association: &mut Association) {
+    pub(super) fn mark_established(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        association: &mut Association,
+    ) {
         self.half_open
-            .remove(association.source.ip(), association.name());
-        association.deadline = turn.now + self.config.limits.idle;
+            .remove(association.source.ip(), association.table_key());
+        association.deadline = cx.now + self.config.limits.idle_timeout;
         let State::Established(established) = &association.state else {
             return;
         };
-        let most = self.config.limits.associations_per_peer;
-        let (peer, name) = (&established.phase1.peer, association.name());
-        if let Some((_, oldest)) = self.peers.insert(peer, name, most) {
-            self.end(oldest, turn.entropy);
+        let max_per_peer = self.config.limits.max_associations_per_peer;
+        let (peer, key) = (&established.phase1.peer, association.table_key());
+        if let Some((_, oldest)) = self.peers.insert(peer, key, max_per_peer) {
+            self.delete_sa(oldest, cx.entropy);
         }
     }
 }
 
 /// Returns the header for an unencrypted response to `request`.
-fn clear_header(cookies: Cookies, request: &Header) -> Header {
+fn unencrypted_header(cookies: Cookies, request: &Header) -> Header {
     Header {
         cookies,
         flags: 0,

@@ -18,20 +18,20 @@ use std::time::Instant;
 
 pub use config::{Config, Limits, PreSharedKeys};
 pub use event::{
-    AnswerError, AssociationHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason,
+    AssociationHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError,
 };
 
-use gikev2::exchange::Turn;
-use gikev2::exchange::datagram::Arrival;
-use gikev2::responder::half_open::HalfOpen;
-use gikev2::responder::peers::Peers;
+use gikev2::exchange::ExchangeContext;
+use gikev2::exchange::datagram::ReplyPath;
+use gikev2::responder::half_open::HalfOpenTable;
+use gikev2::responder::peers::PeerSaTable;
 use gikev2::wire::{Identification, IkeSpi};
 use gikev2::{Entropy, Transmit};
 
-use crate::phase1::{Credentials, Said};
+use crate::phase1::{Credentials, Informational};
 use crate::wire::{ExchangeType, Header};
 
-use association::{Association, Name, State};
+use association::{Association, SaTableKey, State};
 
 /// State machine for all phase 1 SAs of a key server.
 pub struct Responder {
@@ -42,10 +42,10 @@ pub struct Responder {
     associations: BTreeMap<IkeSpi, Association>,
     /// Responder cookies, keyed by source address and initiator cookie. Used to detect
     /// retransmissions of main mode message 1.
-    by_opening: BTreeMap<(SocketAddr, IkeSpi), IkeSpi>,
-    half_open: HalfOpen<Name>,
+    by_initiator: BTreeMap<(SocketAddr, IkeSpi), IkeSpi>,
+    half_open: HalfOpenTable<SaTableKey>,
     /// Established SAs, grouped by peer identity.
-    peers: Peers<Name>,
+    peers: PeerSaTable<SaTableKey>,
     timers: BTreeSet<(Instant, IkeSpi)>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
@@ -53,7 +53,7 @@ pub struct Responder {
 
 /// Whether to keep or remove an SA after processing an input.
 #[derive(PartialEq, Eq)]
-enum Fate {
+enum SaDisposition {
     Keep,
     Remove,
 }
@@ -65,9 +65,9 @@ impl Responder {
             config,
             unix_time: 0,
             associations: BTreeMap::new(),
-            by_opening: BTreeMap::new(),
-            half_open: HalfOpen::default(),
-            peers: Peers::default(),
+            by_initiator: BTreeMap::new(),
+            half_open: HalfOpenTable::default(),
+            peers: PeerSaTable::default(),
             timers: BTreeSet::new(),
             transmits: VecDeque::new(),
             events: VecDeque::new(),
@@ -104,80 +104,85 @@ impl Responder {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some((arrival, message)) = Arrival::of(local, remote, datagram) else {
+        let Some((reply_path, message)) = ReplyPath::from_datagram(local, remote, datagram) else {
             return;
         };
         let Ok(header) = Header::parse(message) else {
             return;
         };
-        let mut turn = Turn { now, entropy };
+        let mut cx = ExchangeContext { now, entropy };
         if header.exchange == ExchangeType::AGGRESSIVE_MODE {
-            return self.reject(remote, None, RejectReason::Exchange(header.exchange));
+            return self.report_rejection(remote, None, RejectReason::Exchange(header.exchange));
         }
         if header.cookies.responder == IkeSpi::ZERO {
             if header.exchange == ExchangeType::MAIN_MODE && header.message_id == 0 {
-                self.handle_opening(&mut turn, arrival, &header, message);
+                self.handle_first_message(&mut cx, reply_path, &header, message);
             }
             return;
         }
         // Require the same source address, because pre-shared keys are bound to addresses.
         let cookie = header.cookies.responder;
-        let belongs = self.associations.get(&cookie).is_some_and(|association| {
+        let matches_sa = self.associations.get(&cookie).is_some_and(|association| {
             association.cookies == header.cookies && association.source.ip() == remote.ip()
         });
-        if !belongs {
+        if !matches_sa {
             return;
         }
-        let Some(mut association) = self.take(cookie) else {
+        let Some(mut association) = self.take_sa(cookie) else {
             return;
         };
-        let mut fate = Fate::Keep;
+        let mut disposition = SaDisposition::Keep;
         if header.exchange == ExchangeType::MAIN_MODE {
             let was_half_open = association.is_half_open();
-            association = self.handle_main_mode(&mut turn, association, arrival, &header, message);
+            association = self.handle_main_mode(&mut cx, association, reply_path, &header, message);
             if was_half_open && !association.is_half_open() {
-                self.count_proven(&mut turn, &mut association);
+                self.mark_established(&mut cx, &mut association);
             }
         } else {
-            fate = self.handle_protected(&mut turn, &mut association, arrival, &header, message);
+            disposition =
+                self.handle_protected(&mut cx, &mut association, reply_path, &header, message);
         }
-        self.settle(association, fate);
+        self.apply_disposition(association, disposition);
     }
 
     /// Processes a GROUPKEY-PULL or Informational message on an established SA.
     fn handle_protected(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         association: &mut Association,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
-    ) -> Fate {
+    ) -> SaDisposition {
         let State::Established(established) = &mut association.state else {
-            return Fate::Keep;
+            return SaDisposition::Keep;
         };
-        let mut fate = Fate::Keep;
+        let mut disposition = SaDisposition::Keep;
         let authentic = match header.exchange {
             ExchangeType::GROUPKEY_PULL => {
-                self.handle_pull(turn, established, arrival, header, message)
+                self.handle_pull(cx, established, reply_path, header, message)
             }
             ExchangeType::INFORMATIONAL => {
-                let said = established.phase1.hear(header, message, turn.entropy);
-                let authentic = said.is_some();
-                match said {
-                    Some(Said::Deleted) => fate = Fate::Remove,
-                    Some(Said::AreYouThere(answer)) => self.transmit(arrival, answer),
-                    Some(Said::Notified(_)) | None => {}
+                let informational = established
+                    .phase1
+                    .handle_informational(header, message, cx.entropy);
+                let authentic = informational.is_some();
+                match informational {
+                    Some(Informational::Deleted) => disposition = SaDisposition::Remove,
+                    Some(Informational::DpdRequest(response)) => {
+                        self.transmit(reply_path, response)
+                    }
+                    Some(Informational::Notify(_)) | None => {}
                 }
                 authentic
             }
             _ => false,
         };
         if authentic {
-            association.arrival = arrival;
-            association.deadline = turn.now + self.config.limits.idle;
+            association.reply_path = reply_path;
+            association.deadline = cx.now + self.config.limits.idle_timeout;
         }
-        fate
+        disposition
     }
 
     /// Removes the SAs that have timed out at `now`, and sends a Delete for each established one.
@@ -185,25 +190,25 @@ impl Responder {
         while let Some(&(due, cookie)) = self.timers.first()
             && due <= now
         {
-            self.end(cookie, entropy);
+            self.delete_sa(cookie, entropy);
         }
     }
 
     /// Removes an SA and sends a single Delete to the member.
     pub fn close(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
-        self.end(association.0, entropy);
+        self.delete_sa(association.0, entropy);
     }
 
-    fn end(&mut self, cookie: IkeSpi, entropy: &mut dyn Entropy) {
-        let Some(mut association) = self.take(cookie) else {
+    fn delete_sa(&mut self, cookie: IkeSpi, entropy: &mut dyn Entropy) {
+        let Some(mut association) = self.take_sa(cookie) else {
             return;
         };
         if let State::Established(established) = &mut association.state
-            && let Ok(message) = established.phase1.delete(entropy)
+            && let Ok(message) = established.phase1.build_delete(entropy)
         {
-            self.transmit(association.arrival, message);
+            self.transmit(association.reply_path, message);
         }
-        self.settle(association, Fate::Remove);
+        self.apply_disposition(association, SaDisposition::Remove);
     }
 
     /// Returns the next datagram to send.
@@ -227,11 +232,11 @@ impl Responder {
         (self.associations.len(), self.half_open.total())
     }
 
-    fn transmit(&mut self, arrival: Arrival, message: Vec<u8>) {
-        self.transmits.push_back(arrival.answer(message));
+    fn transmit(&mut self, reply_path: ReplyPath, message: Vec<u8>) {
+        self.transmits.push_back(reply_path.reply(message));
     }
 
-    fn reject(
+    fn report_rejection(
         &mut self,
         remote: SocketAddr,
         identity: Option<&Identification>,
@@ -246,7 +251,7 @@ impl Responder {
 
     /// Removes an SA from the table for processing. Pass it to [`Self::apply_disposition`]
     /// afterwards.
-    fn take(&mut self, cookie: IkeSpi) -> Option<Association> {
+    fn take_sa(&mut self, cookie: IkeSpi) -> Option<Association> {
         let association = self.associations.remove(&cookie)?;
         self.timers.remove(&(association.deadline, cookie));
         Some(association)
@@ -254,21 +259,21 @@ impl Responder {
 
     /// Inserts the SA into the table or drops it, depending on `disposition`. Dropping zeroizes its
     /// keys.
-    fn settle(&mut self, association: Association, fate: Fate) {
+    fn apply_disposition(&mut self, association: Association, disposition: SaDisposition) {
         let cookie = association.cookies.responder;
-        if fate == Fate::Keep {
+        if disposition == SaDisposition::Keep {
             self.timers.insert((association.deadline, cookie));
             self.associations.insert(cookie, association);
             return;
         }
-        let opening = (association.source, association.cookies.initiator);
-        self.by_opening.remove(&opening);
-        let name = association.name();
+        let initiator_key = (association.source, association.cookies.initiator);
+        self.by_initiator.remove(&initiator_key);
+        let key = association.table_key();
         let State::Established(established) = association.state else {
-            return self.half_open.remove(association.source.ip(), name);
+            return self.half_open.remove(association.source.ip(), key);
         };
         let identity = established.phase1.peer;
-        self.peers.remove(&identity, name);
+        self.peers.remove(&identity, key);
         self.events.push_back(Event::Closed {
             association: AssociationHandle(cookie),
             identity,

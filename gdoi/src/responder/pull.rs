@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use gikev2::Entropy;
 use gikev2::wire::{IkeSpi, WriteError};
 
-use super::association::{Association, Established, Pull, Request, State, Step};
-use super::event::{AnswerError, Event, RegistrationHandle, RegistrationRequest, RejectReason};
-use super::{Arrival, AssociationHandle, Responder, Turn};
-use crate::group_keys::{self, Extent};
-use crate::phase1::{self, NONCE_LENGTH, Phase1};
+use super::association::{
+    Association, EstablishedSa, PullExchange, PullState, ResponseCache, State,
+};
+use super::event::{Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError};
+use super::{AssociationHandle, ExchangeContext, ReplyPath, Responder};
+use crate::group_keys::{self, DownloadKind};
+use crate::phase1::{self, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{
-    Chain, ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, NotifyType,
-    PayloadType,
+    ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, NotifyType,
+    PayloadChain, PayloadType,
 };
 
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
@@ -23,19 +25,19 @@ impl Responder {
     /// new and authentic.
     pub(super) fn handle_pull(
         &mut self,
-        turn: &mut Turn<'_>,
-        established: &mut Established,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        established: &mut EstablishedSa,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) -> bool {
         let result = if established.pulls.contains_key(&header.message_id) {
-            self.handle_acceptance(turn, established, arrival, header, message)
+            self.handle_acceptance(cx, established, reply_path, header, message)
         } else {
-            self.handle_request(established, arrival, header, message)
+            self.handle_request(established, reply_path, header, message)
         };
         result.unwrap_or_else(|reason| {
-            self.reject(arrival.remote, Some(&established.phase1.peer), reason);
+            self.report_rejection(reply_path.remote, Some(&established.phase1.peer), reason);
             false
         })
     }
@@ -43,44 +45,47 @@ impl Responder {
     /// Processes message 1, which carries the nonce and the group ID.
     fn handle_request(
         &mut self,
-        established: &mut Established,
-        arrival: Arrival,
+        established: &mut EstablishedSa,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) -> Result<bool, RejectReason> {
-        if established.phase1.is_used_up() {
+        if established.phase1.is_exhausted() {
             return Err(RejectReason::ExchangeLimit);
         }
-        let opened = established.phase1.open_first(header, message);
-        let opened = opened.ok_or(RejectReason::Authentication)?;
+        let decrypted = established.phase1.open_first_message(header, message);
+        let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         // Record the exchange as done before parsing, so that retransmissions of a malformed
         // request are ignored.
-        let pull = established.pulls.entry(header.message_id).or_insert(Pull {
-            step: Step::Done,
-            iv: opened.next_iv,
-            nonces: Vec::new(),
-            policy: GroupPolicy::default(),
-            request: Request::new(message),
-        });
-        let payloads = opened.payloads()?;
+        let pull = established
+            .pulls
+            .entry(header.message_id)
+            .or_insert(PullExchange {
+                state: PullState::Done,
+                iv: decrypted.next_iv,
+                nonces: Vec::new(),
+                policy: GroupPolicy::default(),
+                response_cache: ResponseCache::new(message),
+            });
+        let payloads = decrypted.payloads()?;
         let allowed = [
             PayloadType::HASH,
             PayloadType::NONCE,
             PayloadType::IDENTIFICATION,
         ];
-        payloads.only(&allowed, "HASH, nonce or ID")?;
-        pull.nonces = phase1::nonce(&payloads)?.to_vec();
+        payloads.check_types(&allowed, "HASH, nonce or ID")?;
+        pull.nonces = phase1::parse_nonce(&payloads)?.to_vec();
         let group = payloads.identification()?;
-        pull.step = Step::Asked;
+        pull.state = PullState::PolicyRequested;
         self.events.push_back(Event::Registration {
-            handle: handle(header),
+            handle: registration_handle(header),
             request: Box::new(RegistrationRequest {
                 identity: established.phase1.peer.clone(),
                 certificate: established.certificate.clone(),
                 group,
                 proposal: established.proposal,
-                local: arrival.local,
-                remote: arrival.remote,
+                local: reply_path.local,
+                remote: reply_path.remote,
             }),
         });
         Ok(true)
@@ -89,39 +94,39 @@ impl Responder {
     /// Processes message 3, in which the member accepts the policy.
     fn handle_acceptance(
         &mut self,
-        turn: &mut Turn<'_>,
-        established: &mut Established,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        established: &mut EstablishedSa,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) -> Result<bool, RejectReason> {
         let Some(pull) = established.pulls.get_mut(&header.message_id) else {
             return Ok(false);
         };
-        if pull.request.is(message) {
-            if let Some(answer) = pull.request.repeat(turn.now) {
-                self.transmit(arrival, answer);
+        if pull.response_cache.is_retransmission(message) {
+            if let Some(response) = pull.response_cache.retransmit(cx.now) {
+                self.transmit(reply_path, response);
             }
             return Ok(false);
         }
-        if pull.step != Step::Offered {
+        if pull.state != PullState::Offered {
             return Ok(false);
         }
         let protection = &established.phase1.protection;
-        let opened = protection.open(header, pull.iv, message);
-        let opened = opened.ok_or(RejectReason::Authentication)?;
-        let payloads = protection.verified(header.message_id, &pull.nonces, &opened);
+        let decrypted = protection.open(header, pull.iv, message);
+        let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
+        let payloads = protection.verify_hash(header.message_id, &pull.nonces, &decrypted);
         let payloads = payloads.ok_or(RejectReason::Authentication)?;
         let allowed = [PayloadType::HASH, PayloadType::GROUP_ASSOCIATED_POLICY];
-        payloads.only(&allowed, "HASH or GAP")?;
-        let wishes = payloads.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
-        let wishes = wishes.as_ref().map(GroupAssociatedPolicy::parse);
-        let sender_ids = wishes.transpose()?.and_then(|wishes| wishes.sender_ids);
-        pull.iv = opened.next_iv;
-        pull.request = Request::new(message);
-        pull.step = Step::Accepted;
+        payloads.check_types(&allowed, "HASH or GAP")?;
+        let gap = payloads.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
+        let gap = gap.as_ref().map(GroupAssociatedPolicy::parse);
+        let sender_ids = gap.transpose()?.and_then(|gap| gap.sender_ids);
+        pull.iv = decrypted.next_iv;
+        pull.response_cache = ResponseCache::new(message);
+        pull.state = PullState::Accepted;
         self.events.push_back(Event::Accepted {
-            handle: handle(header),
+            handle: registration_handle(header),
             sender_ids: sender_ids.unwrap_or(1).max(1),
         });
         Ok(true)
@@ -137,20 +142,24 @@ impl Responder {
         handle: RegistrationHandle,
         policy: GroupPolicy,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), AnswerError> {
-        let mut open = open(&mut self.associations, handle, &[Step::Asked])?;
-        let mut own = vec![0; NONCE_LENGTH];
-        entropy.fill(&mut own);
-        let mut content = Chain::new();
-        content.push_octets(PayloadType::NONCE, &own)?;
+    ) -> Result<(), RespondError> {
+        let mut pending = find_pending(
+            &mut self.associations,
+            handle,
+            &[PullState::PolicyRequested],
+        )?;
+        let mut nonce = vec![0; NONCE_LENGTH];
+        entropy.fill(&mut nonce);
+        let mut content = PayloadChain::new();
+        content.push_bytes(PayloadType::NONCE, &nonce)?;
         content.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
             policy.write(writer)
         })?;
-        let answer = open.seal(&content)?;
-        open.pull.nonces.extend_from_slice(&own);
-        open.pull.policy = policy;
-        let (arrival, answer) = open.answer(Step::Offered, answer);
-        self.transmit(arrival, answer);
+        let response = pending.seal(&content)?;
+        pending.pull.nonces.extend_from_slice(&nonce);
+        pending.pull.policy = policy;
+        let (reply_path, response) = pending.advance(PullState::Offered, response);
+        self.transmit(reply_path, response);
         Ok(())
     }
 
@@ -165,18 +174,18 @@ impl Responder {
         handle: RegistrationHandle,
         keys: &KeyDownload,
         sequence: u32,
-    ) -> Result<(), AnswerError> {
-        let mut open = open(&mut self.associations, handle, &[Step::Accepted])?;
-        let policy = &open.pull.policy;
-        group_keys::check(policy, keys, Extent::Whole).map_err(AnswerError::Keys)?;
-        let mut content = Chain::new();
+    ) -> Result<(), RespondError> {
+        let mut pending = find_pending(&mut self.associations, handle, &[PullState::Accepted])?;
+        let policy = &pending.pull.policy;
+        group_keys::validate(policy, keys, DownloadKind::Full).map_err(RespondError::Keys)?;
+        let mut content = PayloadChain::new();
         if policy.kek.is_some() {
-            content.push_octets(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
+            content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
         }
         content.push(PayloadType::KEY_DOWNLOAD, |writer| keys.write(writer))?;
-        let answer = open.seal(&content)?;
-        let (arrival, answer) = open.answer(Step::Done, answer);
-        self.transmit(arrival, answer);
+        let response = pending.seal(&content)?;
+        let (reply_path, response) = pending.advance(PullState::Done, response);
+        self.transmit(reply_path, response);
         Ok(())
     }
 
@@ -187,25 +196,25 @@ impl Responder {
     ///
     /// # Errors
     /// [`RespondError::Stale`] or [`RespondError::Encoding`].
-    pub fn refuse(
+    pub fn reject(
         &mut self,
         handle: RegistrationHandle,
         notification: Option<NotifyType>,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), AnswerError> {
-        let steps = [Step::Asked, Step::Accepted];
-        let open = open(&mut self.associations, handle, &steps)?;
-        open.pull.step = Step::Done;
+    ) -> Result<(), RespondError> {
+        let states = [PullState::PolicyRequested, PullState::Accepted];
+        let pending = find_pending(&mut self.associations, handle, &states)?;
+        pending.pull.state = PullState::Done;
         if let Some(notify_type) = notification {
-            let answer = open.phase1.notify(notify_type, &[], entropy)?;
-            let (arrival, answer) = open.answer(Step::Done, answer);
-            self.transmit(arrival, answer);
+            let response = pending.phase1.build_notify(notify_type, &[], entropy)?;
+            let (reply_path, response) = pending.advance(PullState::Done, response);
+            self.transmit(reply_path, response);
         }
         Ok(())
     }
 }
 
-fn handle(header: &Header) -> RegistrationHandle {
+fn registration_handle(header: &Header) -> RegistrationHandle {
     RegistrationHandle {
         association: AssociationHandle(header.cookies.responder),
         message_id: header.message_id,
@@ -213,39 +222,39 @@ fn handle(header: &Header) -> RegistrationHandle {
 }
 
 /// A pending registration, together with the SA state needed to respond to it.
-struct Open<'a> {
+struct PendingPull<'a> {
     message_id: u32,
-    phase1: &'a mut Phase1,
-    arrival: Arrival,
-    pull: &'a mut Pull,
+    phase1: &'a mut Phase1Sa,
+    reply_path: ReplyPath,
+    pull: &'a mut PullExchange,
 }
 
 /// Looks up the registration for `handle`. Fails unless the registration is in one of `states`.
-fn open<'a>(
+fn find_pending<'a>(
     associations: &'a mut BTreeMap<IkeSpi, Association>,
     handle: RegistrationHandle,
-    steps: &[Step],
-) -> Result<Open<'a>, AnswerError> {
+    states: &[PullState],
+) -> Result<PendingPull<'a>, RespondError> {
     let association = associations.get_mut(&handle.association.0);
-    let association = association.ok_or(AnswerError::Stale)?;
-    let arrival = association.arrival;
+    let association = association.ok_or(RespondError::Stale)?;
+    let reply_path = association.reply_path;
     let State::Established(established) = &mut association.state else {
-        return Err(AnswerError::Stale);
+        return Err(RespondError::Stale);
     };
     let pull = established.pulls.get_mut(&handle.message_id);
-    let pull = pull.filter(|pull| steps.contains(&pull.step));
-    Ok(Open {
+    let pull = pull.filter(|pull| states.contains(&pull.state));
+    Ok(PendingPull {
         message_id: handle.message_id,
         phase1: &mut established.phase1,
-        arrival,
-        pull: pull.ok_or(AnswerError::Stale)?,
+        reply_path,
+        pull: pull.ok_or(RespondError::Stale)?,
     })
 }
 
-impl Open<'_> {
+impl PendingPull<'_> {
     /// Hashes and encrypts the next message of the exchange, and advances the IV.
-    fn seal(&mut self, content: &Chain) -> Result<Vec<u8>, WriteError> {
-        let Pull { iv, nonces, .. } = &*self.pull;
+    fn seal(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
+        let PullExchange { iv, nonces, .. } = &*self.pull;
         let (protection, id) = (&self.phase1.protection, self.message_id);
         let (message, next_iv) = protection.seal_hashed(EXCHANGE, id, *iv, nonces, content)?;
         self.pull.iv = next_iv;
@@ -254,8 +263,8 @@ impl Open<'_> {
 
     /// Moves to `state` and caches `response` for retransmission. Returns the reply path and the
     /// response.
-    fn answer(self, step: Step, answer: Vec<u8>) -> (Arrival, Vec<u8>) {
-        self.pull.step = step;
-        (self.arrival, self.pull.request.answer(answer))
+    fn advance(self, state: PullState, response: Vec<u8>) -> (ReplyPath, Vec<u8>) {
+        self.pull.state = state;
+        (self.reply_path, self.pull.response_cache.store(response))
     }
 }

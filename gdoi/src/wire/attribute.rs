@@ -12,22 +12,22 @@ use super::error::WireError;
 
 /// A received ISAKMP data attribute.
 pub(crate) struct Attribute<'a> {
-    pub(super) number: u16,
+    pub(super) attribute_type: u16,
     pub(super) value: &'a [u8],
     offset: usize,
 }
 
 impl Attribute<'_> {
     /// Parses the value as a big-endian integer.
-    pub(super) fn as_number(&self, field: &'static str) -> Result<u32, ParseError> {
-        let zeros = self.value.iter().take_while(|octet| **octet == 0).count();
+    pub(super) fn as_u32(&self, field: &'static str) -> Result<u32, ParseError> {
+        let zeros = self.value.iter().take_while(|byte| **byte == 0).count();
         let digits = self.value.get(zeros..).unwrap_or_default();
         if digits.len() > 4 {
-            let field = Field::at(field, self.offset);
+            let field = Field::new(field, self.offset);
             return Err(field.wrong_length("at most 4 bytes", self.value.len()));
         }
         let number = digits.iter();
-        Ok(number.fold(0, |number, octet| number << 8 | u32::from(*octet)))
+        Ok(number.fold(0, |number, byte| number << 8 | u32::from(*byte)))
     }
 
     /// Creates an invalid-value error at this attribute's offset.
@@ -37,7 +37,7 @@ impl Attribute<'_> {
         expected: &'static str,
         found: u32,
     ) -> ParseError {
-        Field::at(field, self.offset).invalid(expected, found)
+        Field::new(field, self.offset).invalid(expected, found)
     }
 }
 
@@ -53,14 +53,14 @@ impl<'a> Attributes<'a> {
         let (start, mut all) = (reader.offset(), Vec::new());
         while !reader.is_empty() {
             let offset = reader.offset();
-            let number = reader.u16("attribute type")?;
-            let value = if number & SHORT_FORM == 0 {
+            let attribute_type = reader.u16("attribute type")?;
+            let value = if attribute_type & SHORT_FORM == 0 {
                 reader.length_prefixed_value("attribute value")?
             } else {
                 reader.take("attribute value", 2)?
             };
             all.push(Attribute {
-                number: number & !SHORT_FORM,
+                attribute_type: attribute_type & !SHORT_FORM,
                 value,
                 offset,
             });
@@ -72,64 +72,66 @@ impl<'a> Attributes<'a> {
         self.all.iter()
     }
 
-    pub(super) fn find(&self, number: u16) -> Option<&Attribute<'a>> {
-        self.iter().find(|attribute| attribute.number == number)
+    pub(super) fn find(&self, attribute_type: u16) -> Option<&Attribute<'a>> {
+        self.iter()
+            .find(|attribute| attribute.attribute_type == attribute_type)
     }
 
     /// Returns an error for the first attribute whose type is not `known`.
-    pub(super) fn only(
+    pub(super) fn reject_unknown(
         &self,
         payload: &'static str,
         known: impl Fn(u16) -> bool,
     ) -> Result<(), WireError> {
-        let Some(other) = self.iter().find(|attribute| !known(attribute.number)) else {
+        let Some(other) = self
+            .iter()
+            .find(|attribute| !known(attribute.attribute_type))
+        else {
             return Ok(());
         };
         let first = other.value.iter().take(8);
         Err(WireError::UnknownAttribute {
             payload,
             offset: other.offset,
-            attribute: other.number,
-            value: first.fold(0, |number, octet| number << 8 | u64::from(*octet)),
+            attribute: other.attribute_type,
+            value: first.fold(0, |number, byte| number << 8 | u64::from(*byte)),
         })
     }
 
     /// Creates the error for a missing required attribute.
     pub(super) fn missing(&self, field: &'static str) -> ParseError {
-        Field::at(field, self.offset).missing()
+        Field::new(field, self.offset).missing()
     }
 
     /// Returns the integer value of the attribute with the given type, if present.
-    pub(super) fn number(
+    pub(super) fn find_u32(
         &self,
-        number: u16,
+        attribute_type: u16,
         field: &'static str,
     ) -> Result<Option<u32>, ParseError> {
-        let found = self.find(number);
-        found
-            .map(|attribute| attribute.as_number(field))
-            .transpose()
+        let found = self.find(attribute_type);
+        found.map(|attribute| attribute.as_u32(field)).transpose()
     }
 }
 
 /// Definition of an enumerated attribute, which maps wire values to values of `T`.
-pub(crate) struct Choice<T: 'static> {
-    number: u16,
+pub(crate) struct EnumAttribute<T: 'static> {
+    attribute_type: u16,
     field: &'static str,
     /// Description of the allowed values, for error messages.
     expected: &'static str,
     values: &'static [(u16, T)],
 }
 
-impl<T: Copy + PartialEq> Choice<T> {
+impl<T: Copy + PartialEq> EnumAttribute<T> {
     pub(crate) const fn new(
-        number: u16,
+        attribute_type: u16,
         field: &'static str,
         expected: &'static str,
         values: &'static [(u16, T)],
     ) -> Self {
         Self {
-            number,
+            attribute_type,
             field,
             expected,
             values,
@@ -138,13 +140,13 @@ impl<T: Copy + PartialEq> Choice<T> {
 
     /// Decodes this attribute from `attributes`, if present.
     pub(crate) fn find(&self, attributes: &Attributes<'_>) -> Result<Option<T>, ParseError> {
-        let Some(attribute) = attributes.find(self.number) else {
+        let Some(attribute) = attributes.find(self.attribute_type) else {
             return Ok(None);
         };
-        let number = attribute.as_number(self.field)?;
+        let number = attribute.as_u32(self.field)?;
         let mut values = self.values.iter();
         match values.find(|(value, _)| u32::from(*value) == number) {
-            Some((_, meaning)) => Ok(Some(*meaning)),
+            Some((_, variant)) => Ok(Some(*variant)),
             None => Err(attribute.invalid(self.field, self.expected, number)),
         }
     }
@@ -156,10 +158,10 @@ impl<T: Copy + PartialEq> Choice<T> {
     }
 
     /// Writes the attribute. Relies on `values` listing every value of `T`.
-    pub(crate) fn write(&self, writer: &mut Writer, meaning: T) {
+    pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
-        if let Some((value, _)) = values.find(|(_, other)| *other == meaning) {
-            writer.short_attribute(self.number, *value);
+        if let Some((value, _)) = values.find(|(_, other)| *other == variant) {
+            writer.short_attribute(self.attribute_type, *value);
         }
     }
 }
@@ -169,10 +171,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_the_same_in_either_form_and_never_cut() {
-        let number = |octets: &[u8]| {
-            let attributes = Attributes::parse(&mut Reader::new(octets)).expect("one");
-            attributes.number(4, "a number").map_err(drop)
+    fn parses_integers_in_both_formats_and_rejects_overflow() {
+        let number = |bytes: &[u8]| {
+            let attributes = Attributes::parse(&mut Reader::new(bytes)).expect("one");
+            attributes.find_u32(4, "a number").map_err(drop)
         };
         for same in [
             &[0x80, 4, 2, 88][..],

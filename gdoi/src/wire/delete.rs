@@ -28,7 +28,7 @@ impl Delete {
     /// match the payload length.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         /// Reads `count` SPIs of `N` bytes each.
-        fn all<const N: usize, T>(
+        fn read_spis<const N: usize, T>(
             reader: &mut Reader<'_>,
             count: u16,
             kind: impl Fn([u8; N]) -> T,
@@ -44,14 +44,14 @@ impl Delete {
         let size = reader.u8("delete SPI size")?;
         let count = reader.u16("number of SPIs")?;
         let found = match (protocol, size) {
-            (0, 16) => Self::Keks(all(&mut reader, count, RekeySpi)?),
+            (0, 16) => Self::Keks(read_spis(&mut reader, count, RekeySpi)?),
             (1, 4) => {
-                let spi = |octets| Spi(u32::from_be_bytes(octets));
-                Self::Teks(all(&mut reader, count, spi)?)
+                let spi = |bytes| Spi(u32::from_be_bytes(bytes));
+                Self::Teks(read_spis(&mut reader, count, spi)?)
             }
             (1, 16) => {
-                let cookies = |octets| Cookies::from(RekeySpi(octets));
-                Self::Associations(all(&mut reader, count, cookies)?)
+                let cookies = |bytes| Cookies::from(RekeySpi(bytes));
+                Self::Associations(read_spis(&mut reader, count, cookies)?)
             }
             _ => {
                 let expected = "0 with SPIs of 16 bytes, or 1 with SPIs of 4 or 16";

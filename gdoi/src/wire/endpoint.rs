@@ -8,8 +8,8 @@ use gikev2::wire::{AddressRange, ParseError};
 
 /// Per address family: the ID types for an address, a subnet and a range, and the address length in
 /// bytes.
-const IPV4: ([u8; 3], usize) = ([1, 4, 7], 4);
-const IPV6: ([u8; 3], usize) = ([5, 6, 8], 16);
+const IPV4_ID_TYPES: ([u8; 3], usize) = ([1, 4, 7], 4);
+const IPV6_ID_TYPES: ([u8; 3], usize) = ([5, 6, 8], 16);
 
 /// An address range and a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,27 +31,27 @@ impl Endpoint {
 
     /// Parses the ID type, port, length and identification data.
     pub(super) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let place = reader.field(field);
+        let location = reader.field(field);
         let id_type = reader.u8(field)?;
         let port = reader.u16(field)?;
         let length = usize::from(reader.u8(field)?);
         let data = reader.take(field, length)?;
-        let addresses = [IPV4, IPV6]
-            .into_iter()
-            .find_map(|([single, subnet, range], size)| {
-                let first = address(data.get(..size)?)?;
-                let second = address(data.get(size..)?);
+        let addresses = [IPV4_ID_TYPES, IPV6_ID_TYPES].into_iter().find_map(
+            |([single, subnet, range], size)| {
+                let first = parse_address(data.get(..size)?)?;
+                let second = parse_address(data.get(size..)?);
                 match (id_type, second) {
                     (found, None) if found == single && length == size => {
                         Some(AddressRange::single(first))
                     }
-                    (found, Some(mask)) if found == subnet => network(first, mask),
+                    (found, Some(mask)) if found == subnet => subnet_range(first, mask),
                     (found, Some(last)) if found == range => AddressRange::new(first, last),
                     _ => None,
                 }
-            });
+            },
+        );
         let expected = "an address (1, 5), a subnet with a contiguous mask (4, 6), or a range (7, 8), with the matching length";
-        let addresses = addresses.ok_or(place.invalid(expected, id_type))?;
+        let addresses = addresses.ok_or(location.invalid(expected, id_type))?;
         Ok(Self { addresses, port })
     }
 
@@ -59,8 +59,12 @@ impl Endpoint {
     /// encoded as a subnet, because routers can express it only that way.
     pub(super) fn write(&self, writer: &mut Writer) {
         let (start, end) = (self.addresses.start(), self.addresses.end());
-        let ([single, subnet, range], size) = if start.is_ipv4() { IPV4 } else { IPV6 };
-        let (id_type, second) = match mask(self.addresses) {
+        let ([single, subnet, range], size) = if start.is_ipv4() {
+            IPV4_ID_TYPES
+        } else {
+            IPV6_ID_TYPES
+        };
+        let (id_type, second) = match subnet_mask(self.addresses) {
             _ if start == end => (single, None),
             Some(mask) => (subnet, Some(mask)),
             None => (range, Some(end)),
@@ -77,15 +81,15 @@ impl Endpoint {
     }
 }
 
-fn address(octets: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
-    ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
+fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
 }
 
 /// Returns the address range of the subnet `address`/`mask`, or `None` if the mask is not
 /// contiguous.
-fn network(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
+fn subnet_range(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
     let range = match (address, mask) {
         (IpAddr::V4(address), IpAddr::V4(mask)) => {
             AddressRange::V4(address & mask, address | !mask)
@@ -95,24 +99,25 @@ fn network(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
         }
         _ => return None,
     };
-    (self::mask(range) == Some(mask)).then_some(range)
+    (self::subnet_mask(range) == Some(mask)).then_some(range)
 }
 
 /// Returns the subnet mask of `range`, or `None` if the range is not a subnet.
-fn mask(range: AddressRange) -> Option<IpAddr> {
+fn subnet_mask(range: AddressRange) -> Option<IpAddr> {
     /// Returns whether `host_mask` consists of contiguous low bits that are all zero in `first`.
-    fn are_hosts(hosts: u128, first: u128) -> bool {
-        hosts & hosts.wrapping_add(1) == 0 && first & hosts == 0
+    fn is_host_mask(host_mask: u128, first: u128) -> bool {
+        host_mask & host_mask.wrapping_add(1) == 0 && first & host_mask == 0
     }
     match range {
         AddressRange::V4(first, last) => {
-            let hosts = first.to_bits() ^ last.to_bits();
-            are_hosts(hosts.into(), first.to_bits().into())
-                .then(|| IpAddr::from((!hosts).to_be_bytes()))
+            let host_mask = first.to_bits() ^ last.to_bits();
+            is_host_mask(host_mask.into(), first.to_bits().into())
+                .then(|| IpAddr::from((!host_mask).to_be_bytes()))
         }
         AddressRange::V6(first, last) => {
-            let hosts = first.to_bits() ^ last.to_bits();
-            are_hosts(hosts, first.to_bits()).then(|| IpAddr::from((!hosts).to_be_bytes()))
+            let host_mask = first.to_bits() ^ last.to_bits();
+            is_host_mask(host_mask, first.to_bits())
+                .then(|| IpAddr::from((!host_mask).to_be_bytes()))
         }
     }
 }

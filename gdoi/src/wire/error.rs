@@ -29,7 +29,7 @@ pub enum WireError {
 }
 
 /// Reads one byte and fails unless it equals `value`.
-pub(crate) fn expect(
+pub(crate) fn expect_u8(
     reader: &mut Reader<'_>,
     field: &'static str,
     value: u8,

@@ -8,7 +8,7 @@ use gikev2::wire::{Field, WriteError};
 use super::attribute::Attributes;
 use super::error::WireError;
 use super::kek_policy::KekPolicy;
-use super::payload::{Chain, Payload, Payloads};
+use super::payload::{Payload, PayloadChain, Payloads};
 use super::proposal::DOI_GROUP;
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
@@ -35,19 +35,19 @@ impl GroupAssociatedPolicy {
     /// # Errors
     /// [`WireError::Format`] or [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
-        let mut found = Self::default();
+        let mut policy = Self::default();
         let attributes = Attributes::parse(&mut payload.reader())?;
-        attributes.only("GAP", |number| matches!(number, 1..=3))?;
-        for (number, field) in [
-            (ACTIVATION_DELAY, &mut found.activation_delay_seconds),
-            (DEACTIVATION_DELAY, &mut found.deactivation_delay_seconds),
-            (SENDER_IDS, &mut found.sender_ids),
+        attributes.reject_unknown("GAP", |attribute_type| matches!(attribute_type, 1..=3))?;
+        for (attribute_type, field) in [
+            (ACTIVATION_DELAY, &mut policy.activation_delay_seconds),
+            (DEACTIVATION_DELAY, &mut policy.deactivation_delay_seconds),
+            (SENDER_IDS, &mut policy.sender_ids),
         ] {
             // Clamp values that do not fit in a 16-bit attribute.
-            let value = attributes.number(number, "GAP attribute")?;
+            let value = attributes.find_u32(attribute_type, "GAP attribute")?;
             *field = value.map(|value| value.try_into().unwrap_or(u16::MAX));
         }
-        Ok(found)
+        Ok(policy)
     }
 
     /// Writes the payload's body.
@@ -94,8 +94,8 @@ impl GroupPolicy {
         let first = reader.u16(field.name)?;
         reader.u16("SA reserved")?;
         let first = u8::try_from(first).map_err(|_| field.invalid("at most 255", first))?;
-        let inner = Payloads::inside(PayloadType(first), reader)?;
-        inner.only(
+        let inner = Payloads::parse_nested(PayloadType(first), reader)?;
+        inner.check_types(
             &[
                 PayloadType::KEK_POLICY,
                 PayloadType::GROUP_ASSOCIATED_POLICY,
@@ -117,7 +117,9 @@ impl GroupPolicy {
                 .collect::<Result<_, _>>()?,
         };
         if policy.kek.is_none() && policy.teks.is_empty() {
-            return Err(Field::at("SA KEK or SA TEK", field.offset).missing().into());
+            return Err(Field::new("SA KEK or SA TEK", field.offset)
+                .missing()
+                .into());
         }
         Ok(policy)
     }
@@ -130,18 +132,18 @@ impl GroupPolicy {
     /// (RFC 6407 §3.5).
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let mut spis = BTreeSet::new();
-        let repeats = self
+        let has_duplicate_spi = self
             .teks
             .iter()
             .filter(|tek| tek.transform.is_counter_mode())
             .any(|tek| !spis.insert(tek.spi));
-        if repeats {
+        if has_duplicate_spi {
             return Err(WriteError::Invalid {
                 field: "SPI of a TEK for AES-GCM",
                 expected: "unique among the SA TEK payloads",
             });
         }
-        let mut inner = Chain::new();
+        let mut inner = PayloadChain::new();
         if let Some(kek) = &self.kek {
             inner.push(PayloadType::KEK_POLICY, |writer| kek.write(writer))?;
         }
@@ -159,9 +161,9 @@ impl GroupPolicy {
         }
         writer.u32(DOI_GROUP);
         writer.u32(0);
-        writer.u16(u16::from(inner.first().0));
+        writer.u16(u16::from(inner.first_payload_type().0));
         writer.u16(0);
-        writer.bytes(inner.octets());
+        writer.bytes(inner.as_bytes());
         Ok(())
     }
 }

@@ -2,17 +2,17 @@
 
 use gikev2::wire::header::check_length;
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::at_most;
+use gikev2::wire::writer::check_limit;
 use gikev2::wire::{Field, IkeSpi, ParseError, RekeySpi, WriteError};
 
-use super::payload::Chain;
+use super::payload::PayloadChain;
 use super::registry::{ExchangeType, PayloadType};
 
 /// Length of the ISAKMP header in bytes.
 pub const HEADER_LENGTH: usize = 28;
 
 /// Maximum message length in bytes: the largest UDP payload over IPv4, minus the non-ESP marker.
-const LONGEST_MESSAGE: usize = 65_535 - 20 - 8 - 4;
+const MAX_MESSAGE_LEN: usize = 65_535 - 20 - 8 - 4;
 
 /// Version byte: major 1, minor 0.
 pub const VERSION: u8 = 0x10;
@@ -22,13 +22,13 @@ pub const VERSION_OFFSET: usize = 17;
 
 /// Returns whether `message` (without the non-ESP marker) is a GDOI message. G-IKEv2 uses the same
 /// ports but a different major version.
-pub fn is_message(message: &[u8]) -> bool {
+pub fn is_gdoi_message(message: &[u8]) -> bool {
     let version = message.get(VERSION_OFFSET);
     version.is_some_and(|version| version >> 4 == VERSION >> 4)
 }
 
 /// Header flag indicating that the payloads are encrypted.
-pub const ENCRYPTED: u8 = 1;
+pub const FLAG_ENCRYPTED: u8 = 1;
 
 /// The cookie pair of a phase 1 SA. In a PUSH and its acknowledgement, these fields hold the SPI of
 /// the KEK.
@@ -86,7 +86,7 @@ impl Header {
         let next_payload = PayloadType(reader.u8("next payload")?);
         let version = reader.u8("version")?;
         if version >> 4 != VERSION >> 4 {
-            let field = Field::at("version", VERSION_OFFSET);
+            let field = Field::new("version", VERSION_OFFSET);
             return Err(field.invalid("major version 1", version));
         }
         let exchange = ExchangeType(reader.u8("exchange type")?);
@@ -107,7 +107,7 @@ impl Header {
 
     /// Returns whether the Encryption flag is set.
     pub fn is_encrypted(&self) -> bool {
-        self.flags & ENCRYPTED != 0
+        self.flags & FLAG_ENCRYPTED != 0
     }
 
     /// Serializes the header for a message with a total of `length` bytes.
@@ -115,15 +115,15 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] if the message does not fit in a datagram.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        at_most("message", LONGEST_MESSAGE, length)?;
-        let mut octets = [0; HEADER_LENGTH];
-        octets[..8].copy_from_slice(&self.cookies.initiator.0);
-        octets[8..16].copy_from_slice(&self.cookies.responder.0);
+        check_limit("message", MAX_MESSAGE_LEN, length)?;
+        let mut bytes = [0; HEADER_LENGTH];
+        bytes[..8].copy_from_slice(&self.cookies.initiator.0);
+        bytes[8..16].copy_from_slice(&self.cookies.responder.0);
         let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags];
-        octets[16..20].copy_from_slice(&kind);
-        octets[20..24].copy_from_slice(&self.message_id.to_be_bytes());
-        octets[24..].copy_from_slice(&(length as u32).to_be_bytes());
-        Ok(octets)
+        bytes[16..20].copy_from_slice(&kind);
+        bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
+        bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());
+        Ok(bytes)
     }
 
     /// Serializes an unencrypted message. Sets the Next Payload field to the first payload type of
@@ -131,16 +131,16 @@ impl Header {
     ///
     /// # Errors
     /// See [`Self::to_bytes`].
-    pub fn write_clear(self, chain: &Chain) -> Result<Vec<u8>, WriteError> {
+    pub fn write_unencrypted(self, chain: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let header = Self {
-            next_payload: chain.first(),
+            next_payload: chain.first_payload_type(),
             ..self
         };
-        header.message(chain.octets())
+        header.build_message(chain.as_bytes())
     }
 
     /// Serializes this header followed by `body`.
-    pub(crate) fn message(&self, body: &[u8]) -> Result<Vec<u8>, WriteError> {
+    pub(crate) fn build_message(&self, body: &[u8]) -> Result<Vec<u8>, WriteError> {
         let header = self.to_bytes(HEADER_LENGTH.saturating_add(body.len()))?;
         Ok([&header[..], body].concat())
     }

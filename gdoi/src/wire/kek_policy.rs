@@ -3,29 +3,30 @@
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{RekeySpi, WriteError};
 
-use super::attribute::{Attributes, Choice};
+use super::attribute::{Attributes, EnumAttribute};
 use super::endpoint::Endpoint;
-use super::error::{WireError, expect};
+use super::error::{WireError, expect_u8};
 use super::payload::Payload;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
 const UDP: u8 = 17;
 
-const ALGORITHM: Choice<()> = Choice::new(2, "KEK algorithm", "3 (AES-CBC)", &[(3, ())]);
-const KEY_LENGTH: Choice<AesKeyLength> =
-    Choice::new(3, "KEK key length", "128 or 256", AesKeyLength::BY_BITS);
+const ALGORITHM: EnumAttribute<()> =
+    EnumAttribute::new(2, "KEK algorithm", "3 (AES-CBC)", &[(3, ())]);
+const KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(3, "KEK key length", "128 or 256", AesKeyLength::BY_BITS);
 const LIFETIME: u16 = 4;
-const SIGNATURE_HASH: Choice<HashAlgorithm> = Choice::new(
+const SIGNATURE_HASH: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     5,
     "hash of rekey signatures",
     "2 (SHA-1) or 3 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (3, HashAlgorithm::Sha256)],
 );
-const SIGNATURE: Choice<()> =
-    Choice::new(6, "algorithm of rekey signatures", "1 (RSA)", &[(1, ())]);
+const SIGNATURE: EnumAttribute<()> =
+    EnumAttribute::new(6, "algorithm of rekey signatures", "1 (RSA)", &[(1, ())]);
 const SIGNATURE_KEY_LENGTH: u16 = 7;
 /// The attribute that requests rekey acknowledgements (RFC 8263 §2).
-const ACKNOWLEDGEMENT: Choice<()> = Choice::new(
+const ACKNOWLEDGEMENT: EnumAttribute<()> = EnumAttribute::new(
     9,
     "acknowledgement of rekeys",
     "1 (HMAC-SHA-256 with the KEK)",
@@ -33,7 +34,7 @@ const ACKNOWLEDGEMENT: Choice<()> = Choice::new(
 );
 /// First attribute type in the private-use range. These attributes are ignored, because the ones
 /// that routers send affect only rekeys.
-const FIRST_PRIVATE: u16 = 128;
+const FIRST_PRIVATE_ATTRIBUTE: u16 = 128;
 
 /// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,9 +57,9 @@ pub struct KekPolicy {
     /// whole DER encoding instead.
     pub signature_key_bits: Option<u16>,
     /// Whether the key server requests acknowledgements (RFC 8263).
-    pub acknowledged: bool,
+    pub ack_requested: bool,
     /// Types of the private-use attributes that were ignored.
-    pub ignored: Vec<u16>,
+    pub ignored_attributes: Vec<u16>,
 }
 
 impl KekPolicy {
@@ -69,7 +70,7 @@ impl KekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect(&mut reader, "SA KEK protocol", UDP, "17 (UDP)")?;
+        expect_u8(&mut reader, "SA KEK protocol", UDP, "17 (UDP)")?;
         let source = Endpoint::parse(&mut reader, "SA KEK source")?;
         let destination = Endpoint::parse(&mut reader, "SA KEK destination")?;
         let spi = RekeySpi(reader.array("SPI of the KEK")?);
@@ -77,15 +78,15 @@ impl KekPolicy {
         let attributes = Attributes::parse(&mut reader)?;
         // Accept and ignore attribute 1 (KEK management algorithm). It specifies how members are
         // excluded, and has no effect without the corresponding keys.
-        attributes.only(
+        attributes.reject_unknown(
             "SA KEK",
-            |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE..),
+            |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),
         )?;
         ALGORITHM.required(&attributes)?;
         SIGNATURE.required(&attributes)?;
-        let lifetime = attributes.number(LIFETIME, "KEK lifetime")?;
-        let bits = attributes.number(SIGNATURE_KEY_LENGTH, "length of the signing key")?;
-        let numbers = attributes.iter().map(|attribute| attribute.number);
+        let lifetime = attributes.find_u32(LIFETIME, "KEK lifetime")?;
+        let bits = attributes.find_u32(SIGNATURE_KEY_LENGTH, "length of the signing key")?;
+        let numbers = attributes.iter().map(|attribute| attribute.attribute_type);
         Ok(Self {
             source,
             destination,
@@ -94,8 +95,10 @@ impl KekPolicy {
             lifetime_seconds: lifetime.ok_or_else(|| attributes.missing("KEK lifetime"))?,
             signature_hash: SIGNATURE_HASH.required(&attributes)?,
             signature_key_bits: bits.and_then(|bits| bits.try_into().ok()),
-            acknowledged: ACKNOWLEDGEMENT.find(&attributes)?.is_some(),
-            ignored: numbers.filter(|number| *number >= FIRST_PRIVATE).collect(),
+            ack_requested: ACKNOWLEDGEMENT.find(&attributes)?.is_some(),
+            ignored_attributes: numbers
+                .filter(|number| *number >= FIRST_PRIVATE_ATTRIBUTE)
+                .collect(),
         })
     }
 
@@ -117,7 +120,7 @@ impl KekPolicy {
         if let Some(bits) = self.signature_key_bits {
             writer.short_attribute(SIGNATURE_KEY_LENGTH, bits);
         }
-        if self.acknowledged {
+        if self.ack_requested {
             ACKNOWLEDGEMENT.write(writer, ());
         }
         Ok(())

@@ -10,12 +10,12 @@ use super::attribute::Attributes;
 use super::error::WireError;
 use super::payload::Payload;
 
-const TEK: u8 = 1;
-const KEK: u8 = 2;
-const SID: u8 = 4;
+const KD_TYPE_TEK: u8 = 1;
+const KD_TYPE_KEK: u8 = 2;
+const KD_TYPE_SID: u8 = 4;
 
 /// Attribute that holds a TEK's encryption key, or a KEK's IV and key.
-const KEY: u16 = 1;
+const ALGORITHM_KEY: u16 = 1;
 const INTEGRITY_KEY: u16 = 2;
 const SIGNATURE_KEY: u16 = 2;
 const SENDER_ID_BITS: u16 = 1;
@@ -85,15 +85,15 @@ impl KeyDownload {
         let mut reader = payload.reader();
         let count = reader.u16("number of key packets")?;
         reader.u16("KD reserved")?;
-        let mut found = Self::default();
+        let mut download = Self::default();
         for _ in 0..count {
-            found.take_packet(&mut reader)?;
+            download.parse_key_packet(&mut reader)?;
         }
         reader.finish("KD")?;
-        Ok(found)
+        Ok(download)
     }
 
-    fn take_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
+    fn parse_key_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
         let field = reader.field("type of a key packet");
         let packet_type = reader.u8(field.name)?;
         reader.u8("reserved byte of a key packet")?;
@@ -102,35 +102,38 @@ impl KeyDownload {
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
         let attributes = Attributes::parse(&mut packet)?;
         // Keep the attribute value out of the error, because it may contain key material.
-        if let Some(other) = attributes.iter().find(|it| !matches!(it.number, 1 | 2)) {
-            let number = u32::from(other.number);
+        if let Some(other) = attributes
+            .iter()
+            .find(|it| !matches!(it.attribute_type, 1 | 2))
+        {
+            let number = u32::from(other.attribute_type);
             return Err(other.invalid("attribute of a key packet", "1 or 2", number));
         }
-        let duplicate = |name| Field::at(name, field.offset).duplicate();
+        let duplicate = |name| Field::new(name, field.offset).duplicate();
         match (packet_type, spi) {
-            (TEK, [a, b, c, d]) => {
+            (KD_TYPE_TEK, [a, b, c, d]) => {
                 let integrity = attributes.find(INTEGRITY_KEY);
                 self.teks.push(TekKeys {
                     spi: Spi(u32::from_be_bytes([*a, *b, *c, *d])),
-                    encryption: key(&attributes, "encryption key of a TEK")?,
+                    encryption: required_key(&attributes, "encryption key of a TEK")?,
                     integrity: integrity.map(|it| Secret::from_slice(it.value)),
                 });
             }
-            (KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
-            (KEK, spi) if spi.len() == 16 => {
+            (KD_TYPE_KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
+            (KD_TYPE_KEK, spi) if spi.len() == 16 => {
                 let signature_key = attributes.find(SIGNATURE_KEY);
-                let mut octets = [0; 16];
-                octets.copy_from_slice(spi);
+                let mut bytes = [0; 16];
+                bytes.copy_from_slice(spi);
                 self.kek = Some(KekKeys {
-                    spi: RekeySpi(octets),
-                    iv_and_key: key(&attributes, "key of a KEK")?,
+                    spi: RekeySpi(bytes),
+                    iv_and_key: required_key(&attributes, "key of a KEK")?,
                     signature_key: signature_key.map(|it| it.value.to_vec()),
                 });
             }
-            (SID, _) if self.sender_ids.is_some() => {
+            (KD_TYPE_SID, _) if self.sender_ids.is_some() => {
                 return Err(duplicate("key packet with Sender-IDs"));
             }
-            (SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
+            (KD_TYPE_SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
             _ => {
                 let expected = "1 (TEK), 2 (KEK) or 4 (Sender-IDs) with an SPI of 4, 16 or 0 bytes";
                 return Err(field.invalid(expected, packet_type));
@@ -150,21 +153,21 @@ impl KeyDownload {
         writer.u16(length_u16("number of key packets", packets)?);
         writer.u16(0);
         if let Some(kek) = &self.kek {
-            packet(writer, KEK, &kek.spi.0, |writer| {
-                writer.long_attribute(KEY, kek.iv_and_key.as_bytes())?;
+            write_key_packet(writer, KD_TYPE_KEK, &kek.spi.0, |writer| {
+                writer.long_attribute(ALGORITHM_KEY, kek.iv_and_key.as_bytes())?;
                 let mut signature_key = kek.signature_key.iter();
                 signature_key.try_for_each(|key| writer.long_attribute(SIGNATURE_KEY, key))
             })?;
         }
         for tek in &self.teks {
-            packet(writer, TEK, &tek.spi.0.to_be_bytes(), |writer| {
-                writer.long_attribute(KEY, tek.encryption.as_bytes())?;
+            write_key_packet(writer, KD_TYPE_TEK, &tek.spi.0.to_be_bytes(), |writer| {
+                writer.long_attribute(ALGORITHM_KEY, tek.encryption.as_bytes())?;
                 let mut integrity = tek.integrity.iter();
                 integrity.try_for_each(|key| writer.long_attribute(INTEGRITY_KEY, key.as_bytes()))
             })?;
         }
         if let Some(SenderIds { bits, values }) = &self.sender_ids {
-            packet(writer, SID, &[], |writer| {
+            write_key_packet(writer, KD_TYPE_SID, &[], |writer| {
                 writer.short_attribute(SENDER_ID_BITS, u16::from(*bits));
                 let mut values = values.iter();
                 values.try_for_each(|value| writer.long_attribute(SENDER_ID, &value.to_be_bytes()))
@@ -174,36 +177,38 @@ impl KeyDownload {
     }
 }
 
-fn packet(
+fn write_key_packet(
     writer: &mut Writer,
     packet_type: u8,
     spi: &[u8],
     content: impl FnOnce(&mut Writer) -> Result<(), WriteError>,
 ) -> Result<(), WriteError> {
-    writer.structure("key packet", [packet_type, 0], |writer| {
+    writer.length_prefixed("key packet", [packet_type, 0], |writer| {
         writer.u8(length_u8("SPI of a key packet", spi.len())?);
         writer.bytes(spi);
         content(writer)
     })
 }
 
-fn key(attributes: &Attributes<'_>, field: &'static str) -> Result<Secret, ParseError> {
-    let key = attributes.find(KEY);
+fn required_key(attributes: &Attributes<'_>, field: &'static str) -> Result<Secret, ParseError> {
+    let key = attributes.find(ALGORITHM_KEY);
     let key = key.ok_or_else(|| attributes.missing(field))?;
     Ok(Secret::from_slice(key.value))
 }
 
 impl SenderIds {
     fn parse(attributes: &Attributes<'_>) -> Result<Self, ParseError> {
-        const BITS: &str = "bits of a Sender-ID";
+        const BITS_FIELD: &str = "bits of a Sender-ID";
         let found = attributes.find(SENDER_ID_BITS);
-        let found = found.ok_or_else(|| attributes.missing(BITS))?;
-        let number = found.as_number(BITS)?;
+        let found = found.ok_or_else(|| attributes.missing(BITS_FIELD))?;
+        let number = found.as_u32(BITS_FIELD)?;
         let bits = u8::try_from(number).ok();
         let bits = bits.filter(|bits| (1..=32).contains(bits));
-        let bits = bits.ok_or_else(|| found.invalid(BITS, "1 to 32", number))?;
-        let values = attributes.iter().filter(|it| it.number == SENDER_ID);
-        let values = values.map(|it| match it.as_number("Sender-ID")? {
+        let bits = bits.ok_or_else(|| found.invalid(BITS_FIELD, "1 to 32", number))?;
+        let values = attributes
+            .iter()
+            .filter(|it| it.attribute_type == SENDER_ID);
+        let values = values.map(|it| match it.as_u32("Sender-ID")? {
             value if u64::from(value) >> bits == 0 => Ok(value),
             value => Err(it.invalid("Sender-ID", "a value that fits the Sender-ID width", value)),
         });

@@ -9,7 +9,7 @@ use super::error::WireError;
 use super::registry::PayloadType;
 
 /// Length of the generic payload header in bytes.
-const GENERIC_HEADER: usize = 4;
+const GENERIC_HEADER_LEN: usize = 4;
 
 /// A received payload. The raw bytes are kept because hashes cover payloads including their
 /// headers. This type does not implement `Debug`, because the bytes may contain keys.
@@ -18,7 +18,7 @@ pub struct Payload<'a> {
     /// Type of this payload.
     pub payload_type: PayloadType,
     /// Raw bytes, including the generic header.
-    pub octets: &'a [u8],
+    pub bytes: &'a [u8],
     /// Byte offset of the payload in the message.
     pub offset: usize,
 }
@@ -26,28 +26,28 @@ pub struct Payload<'a> {
 impl<'a> Payload<'a> {
     /// Returns the bytes after the generic header.
     pub fn body(&self) -> &'a [u8] {
-        self.octets.get(GENERIC_HEADER..).unwrap_or_default()
+        self.bytes.get(GENERIC_HEADER_LEN..).unwrap_or_default()
     }
 
     /// Returns a reader over the payload body.
     pub fn reader(&self) -> Reader<'a> {
-        Reader::at(self.body(), self.offset.saturating_add(GENERIC_HEADER))
+        Reader::with_offset(self.body(), self.offset.saturating_add(GENERIC_HEADER_LEN))
     }
 }
 
 /// Trailing data allowed after the last payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum Trailer {
     /// No trailing bytes are allowed.
-    Exact,
+    Forbidden,
     /// Cipher padding is allowed. It has no length field and starts where the last payload ends.
-    Padded,
+    Padding,
 }
 
 /// A parsed payload chain, either of a message or nested in another payload.
 pub struct Payloads<'a> {
     payloads: Vec<Payload<'a>>,
-    octets: &'a [u8],
+    bytes: &'a [u8],
 }
 
 impl<'a> Payloads<'a> {
@@ -58,42 +58,45 @@ impl<'a> Payloads<'a> {
     /// [`ParseError`] if a payload is truncated or there are unexpected trailing bytes.
     pub fn parse(
         first: PayloadType,
-        octets: &'a [u8],
+        bytes: &'a [u8],
         offset: usize,
-        end: End,
+        trailer: Trailer,
     ) -> Result<Self, ParseError> {
-        let mut reader = Reader::at(octets, offset);
+        let mut reader = Reader::with_offset(bytes, offset);
         let mut payloads = Vec::new();
         let mut payload_type = first;
         while payload_type != PayloadType::NONE {
             let start = reader.offset();
-            let before = octets.get(start - offset..).unwrap_or_default();
+            let rest = bytes.get(start - offset..).unwrap_or_default();
             let next = PayloadType(reader.u8("next payload")?);
             reader.u8("reserved byte of a payload")?;
             let body = reader.length_prefixed("payload")?;
-            let length = GENERIC_HEADER.saturating_add(body.remaining());
+            let length = GENERIC_HEADER_LEN.saturating_add(body.remaining());
             payloads.push(Payload {
                 payload_type,
-                octets: before.get(..length).unwrap_or_default(),
+                bytes: rest.get(..length).unwrap_or_default(),
                 offset: start,
             });
             payload_type = next;
         }
-        let length = octets.len() - reader.remaining();
-        if end == End::Exact {
+        let length = bytes.len() - reader.remaining();
+        if trailer == Trailer::Forbidden {
             reader.finish("payloads")?;
         }
         Ok(Self {
             payloads,
-            octets: octets.get(..length).unwrap_or_default(),
+            bytes: bytes.get(..length).unwrap_or_default(),
         })
     }
 
     /// Parses the rest of `reader` as a nested payload chain that starts with a payload of type
     /// `first`.
-    pub(super) fn inside(first: PayloadType, mut reader: Reader<'a>) -> Result<Self, ParseError> {
+    pub(super) fn parse_nested(
+        first: PayloadType,
+        mut reader: Reader<'a>,
+    ) -> Result<Self, ParseError> {
         let offset = reader.offset();
-        Self::parse(first, reader.take_rest(), offset, End::Exact)
+        Self::parse(first, reader.take_rest(), offset, Trailer::Forbidden)
     }
 
     /// Iterates over all payloads in order.
@@ -102,8 +105,9 @@ impl<'a> Payloads<'a> {
     }
 
     /// Iterates over the payloads of the given type, in order.
-    pub fn of_type(&self, wanted: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
-        self.iter().filter(move |it| it.payload_type == wanted)
+    pub fn of_type(&self, payload_type: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
+        self.iter()
+            .filter(move |it| it.payload_type == payload_type)
     }
 
     /// Iterates over the bodies of the payloads of the given type, in order.
@@ -112,8 +116,8 @@ impl<'a> Payloads<'a> {
     }
 
     /// Returns the raw bytes of all payloads, without padding.
-    pub fn octets(&self) -> &'a [u8] {
-        self.octets
+    pub fn as_bytes(&self) -> &'a [u8] {
+        self.bytes
     }
 
     /// Returns the payload of the given type, if present.
@@ -125,7 +129,7 @@ impl<'a> Payloads<'a> {
         let mut found = self.of_type(payload_type);
         let first = found.next().copied();
         match found.next() {
-            Some(second) => Err(Field::at(name, second.offset).duplicate().into()),
+            Some(second) => Err(Field::new(name, second.offset).duplicate().into()),
             None => Ok(first),
         }
     }
@@ -134,7 +138,7 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Duplicate`] or [`ParseError::Missing`].
-    pub fn one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
+    pub fn exactly_one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
         let found = self.at_most_one(payload_type)?;
         found.ok_or_else(|| self.missing(name))
@@ -142,7 +146,7 @@ impl<'a> Payloads<'a> {
 
     fn missing(&self, name: &'static str) -> WireError {
         let start = self.payloads.first().map_or(0, |first| first.offset);
-        Field::at(name, start).missing().into()
+        Field::new(name, start).missing().into()
     }
 
     /// Returns the sequence number from the SEQ payload (RFC 6407 §5.7).
@@ -150,7 +154,7 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// Fails unless there is exactly one SEQ payload and its body is 4 bytes long.
     pub fn sequence_number(&self) -> Result<u32, WireError> {
-        let payload = self.one(PayloadType::SEQUENCE_NUMBER)?;
+        let payload = self.exactly_one(PayloadType::SEQUENCE_NUMBER)?;
         let mut reader = payload.reader();
         let sequence = reader.u32("sequence number")?;
         reader.finish("SEQ")?;
@@ -164,7 +168,7 @@ impl<'a> Payloads<'a> {
     /// See [`Self::exactly_one`]. Also returns [`WireError::Format`] if the length is invalid for
     /// the ID type.
     pub fn identification(&self) -> Result<Identification, WireError> {
-        let payload = self.one(PayloadType::IDENTIFICATION)?;
+        let payload = self.exactly_one(PayloadType::IDENTIFICATION)?;
         Ok(Identification::parse(&mut payload.reader())?)
     }
 
@@ -173,11 +177,11 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Missing`] if the first payload is not a HASH.
-    pub fn hashed(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
+    pub fn split_hash(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
         match self.payloads.first() {
             Some(hash) if hash.payload_type == PayloadType::HASH => Ok((
                 hash.body(),
-                self.octets.get(hash.octets.len()..).unwrap_or_default(),
+                self.bytes.get(hash.bytes.len()..).unwrap_or_default(),
             )),
             _ => Err(self.missing("HASH as the first payload")),
         }
@@ -187,34 +191,38 @@ impl<'a> Payloads<'a> {
     ///
     /// # Errors
     /// [`ParseError::Value`] with the first unexpected type.
-    pub fn only(&self, allowed: &[PayloadType], expected: &'static str) -> Result<(), WireError> {
+    pub fn check_types(
+        &self,
+        allowed: &[PayloadType],
+        expected: &'static str,
+    ) -> Result<(), WireError> {
         let Some(other) = self.iter().find(|it| !allowed.contains(&it.payload_type)) else {
             return Ok(());
         };
-        let field = Field::at("payload type", other.offset);
+        let field = Field::new("payload type", other.offset);
         Err(field.invalid(expected, other.payload_type.0).into())
     }
 }
 
 /// Builder for an outgoing payload chain. The buffer is zeroized on drop.
-pub struct Chain {
+pub struct PayloadChain {
     first: PayloadType,
     writer: Writer,
     /// Offset of the last payload's header.
-    last: usize,
+    last_offset: usize,
 }
 
-impl Default for Chain {
+impl Default for PayloadChain {
     fn default() -> Self {
         Self {
             first: PayloadType::NONE,
             writer: Writer::new(),
-            last: 0,
+            last_offset: 0,
         }
     }
 }
 
-impl Chain {
+impl PayloadChain {
     /// Creates an empty chain.
     pub fn new() -> Self {
         Self::default()
@@ -230,20 +238,16 @@ impl Chain {
         payload_type: PayloadType,
         content: impl FnOnce(&mut Writer) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
-        self.link(payload_type);
-        self.last = self.writer.octets().len();
-        self.writer.structure("payload", [0, 0], content)
+        self.set_next_payload(payload_type);
+        self.last_offset = self.writer.as_bytes().len();
+        self.writer.length_prefixed("payload", [0, 0], content)
     }
 
     /// Appends a payload with an already encoded body.
     ///
     /// # Errors
     /// [`WriteError::TooLong`].
-    pub fn push_octets(
-        &mut self,
-        payload_type: PayloadType,
-        body: &[u8],
-    ) -> Result<(), WriteError> {
+    pub fn push_bytes(&mut self, payload_type: PayloadType, body: &[u8]) -> Result<(), WriteError> {
         self.push(payload_type, |writer| {
             writer.bytes(body);
             Ok(())
@@ -255,35 +259,39 @@ impl Chain {
         if other.first == PayloadType::NONE {
             return;
         }
-        self.link(other.first);
-        self.last = self.writer.octets().len().saturating_add(other.last);
-        self.writer.bytes(other.octets());
+        self.set_next_payload(other.first);
+        self.last_offset = self
+            .writer
+            .as_bytes()
+            .len()
+            .saturating_add(other.last_offset);
+        self.writer.bytes(other.as_bytes());
     }
 
     /// Overwrites the last bytes of the chain. Used to fill in the signature, which is computed
     /// after the rest of the message.
-    pub(crate) fn replace_end(&mut self, octets: &[u8]) {
-        let start = self.octets().len().saturating_sub(octets.len());
-        self.writer.overwrite(start, octets);
+    pub(crate) fn overwrite_tail(&mut self, bytes: &[u8]) {
+        let start = self.as_bytes().len().saturating_sub(bytes.len());
+        self.writer.overwrite(start, bytes);
     }
 
     /// Sets the Next Payload field of the last payload, or the first payload type if the chain is
     /// empty.
-    fn link(&mut self, payload_type: PayloadType) {
+    fn set_next_payload(&mut self, payload_type: PayloadType) {
         if self.first == PayloadType::NONE {
             self.first = payload_type;
         } else {
-            self.writer.overwrite(self.last, &[payload_type.0]);
+            self.writer.overwrite(self.last_offset, &[payload_type.0]);
         }
     }
 
     /// Returns the type of the first payload.
-    pub fn first(&self) -> PayloadType {
+    pub fn first_payload_type(&self) -> PayloadType {
         self.first
     }
 
     /// Returns the encoded payloads, including their headers.
-    pub fn octets(&self) -> &[u8] {
-        self.writer.octets()
+    pub fn as_bytes(&self) -> &[u8] {
+        self.writer.as_bytes()
     }
 }

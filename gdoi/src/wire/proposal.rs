@@ -4,7 +4,7 @@ use gikev2::wire::WriteError;
 use gikev2::wire::writer::{Writer, length_u8};
 
 use super::error::WireError;
-use super::payload::{Chain, Payload, Payloads};
+use super::payload::{Payload, PayloadChain, Payloads};
 use super::registry::PayloadType;
 
 /// Domain of interpretation (DOI) number for GDOI (RFC 6407 §2.1).
@@ -48,8 +48,8 @@ impl Phase1Offer {
         let mut reader = payload.reader();
         let doi = reader.u32("DOI")?;
         let situation = reader.u32("situation")?;
-        let inner = Payloads::inside(PayloadType::PROPOSAL, reader)?;
-        inner.only(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
+        let inner = Payloads::parse_nested(PayloadType::PROPOSAL, reader)?;
+        inner.check_types(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
         let proposals = inner
             .iter()
             .map(Phase1Proposal::parse)
@@ -66,13 +66,13 @@ impl Phase1Offer {
     /// # Errors
     /// [`WriteError`] if a count or length overflows its field.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        let mut chain = Chain::new();
+        let mut chain = PayloadChain::new();
         for proposal in &self.proposals {
             chain.push(PayloadType::PROPOSAL, |writer| proposal.write(writer))?;
         }
         writer.u32(self.doi);
         writer.u32(self.situation);
-        writer.bytes(chain.octets());
+        writer.bytes(chain.as_bytes());
         Ok(())
     }
 }
@@ -86,8 +86,8 @@ impl Phase1Proposal {
         let count_field = reader.field("number of transforms");
         let count = usize::from(reader.u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
-        let inner = Payloads::inside(PayloadType::TRANSFORM, reader)?;
-        inner.only(&[PayloadType::TRANSFORM], "3 (Transform)")?;
+        let inner = Payloads::parse_nested(PayloadType::TRANSFORM, reader)?;
+        inner.check_types(&[PayloadType::TRANSFORM], "3 (Transform)")?;
         let transforms: Vec<_> = inner.iter().map(|it| it.body().to_vec()).collect();
         if transforms.len() != count {
             let expected = "the number of transforms in the proposal";
@@ -102,16 +102,16 @@ impl Phase1Proposal {
     }
 
     fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        let mut chain = Chain::new();
+        let mut chain = PayloadChain::new();
         for transform in &self.transforms {
-            chain.push_octets(PayloadType::TRANSFORM, transform)?;
+            chain.push_bytes(PayloadType::TRANSFORM, transform)?;
         }
         writer.u8(self.number);
         writer.u8(self.protocol);
         writer.u8(length_u8("proposal SPI", self.spi.len())?);
         writer.u8(length_u8("number of transforms", self.transforms.len())?);
         writer.bytes(&self.spi);
-        writer.bytes(chain.octets());
+        writer.bytes(chain.as_bytes());
         Ok(())
     }
 }

@@ -3,9 +3,9 @@
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{ParseError, Spi, WriteError};
 
-use super::attribute::{Attributes, Choice};
+use super::attribute::{Attributes, EnumAttribute};
 use super::endpoint::Endpoint;
-use super::error::{WireError, expect};
+use super::error::{WireError, expect_u8};
 use super::payload::Payload;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
@@ -15,24 +15,24 @@ const AES_GCM_16: u8 = 20;
 
 const LIFE_TYPE: u16 = 1;
 const LIFE_DURATION: u16 = 2;
-const SECONDS: u32 = 1;
-const KILOBYTES: u32 = 2;
+const LIFE_TYPE_SECONDS: u32 = 1;
+const LIFE_TYPE_KILOBYTES: u32 = 2;
 
-const ENCAPSULATION: Choice<Encapsulation> = Choice::new(
+const ENCAPSULATION: EnumAttribute<Encapsulation> = EnumAttribute::new(
     4,
     "encapsulation mode",
     "1 (tunnel) or 2 (transport)",
     &[(1, Encapsulation::Tunnel), (2, Encapsulation::Transport)],
 );
-const AUTHENTICATION: Choice<HashAlgorithm> = Choice::new(
+const AUTHENTICATION: EnumAttribute<HashAlgorithm> = EnumAttribute::new(
     5,
     "ESP authentication algorithm",
     "2 (HMAC-SHA-1) or 5 (HMAC-SHA-256)",
     &[(2, HashAlgorithm::Sha1), (5, HashAlgorithm::Sha256)],
 );
-const KEY_LENGTH: Choice<AesKeyLength> =
-    Choice::new(6, "ESP key length", "128 or 256", AesKeyLength::BY_BITS);
-const ADDRESS_PRESERVATION: Choice<AddressPreservation> = Choice::new(
+const KEY_LENGTH: EnumAttribute<AesKeyLength> =
+    EnumAttribute::new(6, "ESP key length", "128 or 256", AesKeyLength::BY_BITS);
+const ADDRESS_PRESERVATION: EnumAttribute<AddressPreservation> = EnumAttribute::new(
     14,
     "address preservation",
     "1 to 4",
@@ -43,7 +43,7 @@ const ADDRESS_PRESERVATION: Choice<AddressPreservation> = Choice::new(
         (4, AddressPreservation::Both),
     ],
 );
-const DIRECTION: Choice<Direction> = Choice::new(
+const DIRECTION: EnumAttribute<Direction> = EnumAttribute::new(
     15,
     "SA direction",
     "1 to 3",
@@ -71,8 +71,8 @@ impl EspTransform {
     /// first includes the salt and the second is 0.
     pub fn key_lengths(self) -> (usize, usize) {
         match self {
-            Self::AesGcm(length) => (length.octets() + SALT_LENGTH, 0),
-            Self::AesCbc(length, hash) => (length.octets(), hash.length()),
+            Self::AesGcm(length) => (length.byte_len() + SALT_LENGTH, 0),
+            Self::AesCbc(length, hash) => (length.byte_len(), hash.output_len()),
         }
     }
 
@@ -151,7 +151,7 @@ impl TekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect(&mut reader, "SA TEK protocol-ID", ESP, "1 (ESP)")?;
+        expect_u8(&mut reader, "SA TEK protocol-ID", ESP, "1 (ESP)")?;
         let protocol = reader.u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
@@ -159,11 +159,11 @@ impl TekPolicy {
         let transform = reader.u8(transform_field.name)?;
         let spi_field = reader.field("SPI of the TEK");
         let spi = Spi(reader.u32(spi_field.name)?);
-        if spi < Spi::LOWEST {
+        if spi < Spi::MIN_UNRESERVED {
             return Err(spi_field.invalid("at least 256", spi.0).into());
         }
         let attributes = Attributes::parse(&mut reader)?;
-        attributes.only("SA TEK", |number| matches!(number, 1 | 2 | 4..=6 | 14 | 15))?;
+        attributes.reject_unknown("SA TEK", |number| matches!(number, 1 | 2 | 4..=6 | 14 | 15))?;
         let key_length = KEY_LENGTH.required(&attributes)?;
         let transform = match (transform, AUTHENTICATION.find(&attributes)?) {
             (AES_GCM_16, None) => EspTransform::AesGcm(key_length),
@@ -173,7 +173,7 @@ impl TekPolicy {
                 return Err(transform_field.invalid(expected, other).into());
             }
         };
-        let (seconds, kilobytes) = lifetimes(&attributes)?;
+        let (seconds, kilobytes) = parse_lifetimes(&attributes)?;
         Ok(Self {
             spi,
             protocol,
@@ -203,10 +203,10 @@ impl TekPolicy {
         self.destination.write(writer);
         writer.u8(transform);
         writer.u32(self.spi.0);
-        writer.short_attribute(LIFE_TYPE, SECONDS as u16);
+        writer.short_attribute(LIFE_TYPE, LIFE_TYPE_SECONDS as u16);
         writer.long_attribute(LIFE_DURATION, &self.lifetime_seconds.to_be_bytes())?;
         if let Some(kilobytes) = self.lifetime_kilobytes {
-            writer.short_attribute(LIFE_TYPE, KILOBYTES as u16);
+            writer.short_attribute(LIFE_TYPE, LIFE_TYPE_KILOBYTES as u16);
             writer.long_attribute(LIFE_DURATION, &kilobytes.to_be_bytes())?;
         }
         ENCAPSULATION.write(writer, self.encapsulation);
@@ -222,16 +222,16 @@ impl TekPolicy {
 
 /// Parses the lifetimes in seconds and in kilobytes. Each Life Duration attribute follows its Life
 /// Type attribute.
-fn lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
+fn parse_lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
     let (mut seconds, mut kilobytes) = (None, None);
     for (life_type, duration) in attributes.iter().zip(attributes.iter().skip(1)) {
-        if (life_type.number, duration.number) != (LIFE_TYPE, LIFE_DURATION) {
+        if (life_type.attribute_type, duration.attribute_type) != (LIFE_TYPE, LIFE_DURATION) {
             continue;
         }
-        let value = Some(duration.as_number("life duration")?);
-        match life_type.as_number("life type")? {
-            SECONDS => seconds = value,
-            KILOBYTES => kilobytes = value,
+        let value = Some(duration.as_u32("life duration")?);
+        match life_type.as_u32("life type")? {
+            LIFE_TYPE_SECONDS => seconds = value,
+            LIFE_TYPE_KILOBYTES => kilobytes = value,
             other => {
                 return Err(life_type.invalid("life type", "1 (seconds) or 2 (kilobytes)", other));
             }

@@ -9,11 +9,11 @@ use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
 /// Protocol IDs of ESP and AH, whose SA TEK payloads start with the same fields (RFC 6407 §5.5).
-const IPSEC: [u8; 2] = [1, 2];
+const IPSEC_PROTOCOL_IDS: [u8; 2] = [1, 2];
 
 /// The traffic selector of one SA TEK payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Traffic {
+pub struct TekSelector {
     /// IP protocol, or 0 for any protocol.
     pub protocol: u8,
     /// Source addresses and port.
@@ -22,7 +22,7 @@ pub struct Traffic {
     pub destination: Endpoint,
 }
 
-impl From<&TekPolicy> for Traffic {
+impl From<&TekPolicy> for TekSelector {
     fn from(policy: &TekPolicy) -> Self {
         Self {
             protocol: policy.protocol,
@@ -32,16 +32,16 @@ impl From<&TekPolicy> for Traffic {
     }
 }
 
-impl Traffic {
+impl TekSelector {
     /// Extracts the selectors from the SA payloads of an authenticated message. If any selector
     /// cannot be parsed, fails closed by returning selectors for all IPv4 and IPv6 traffic.
-    pub fn named_in(payloads: &Payloads<'_>) -> Vec<Self> {
+    pub fn from_payloads(payloads: &Payloads<'_>) -> Vec<Self> {
         let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
-        let named: Option<Vec<Vec<Self>>> = policies.map(Self::of_policy).collect();
-        named.map_or_else(Self::everything, |named| named.concat())
+        let selectors: Option<Vec<Vec<Self>>> = policies.map(Self::from_sa_payload).collect();
+        selectors.map_or_else(Self::match_all, |selectors| selectors.concat())
     }
 
-    fn everything() -> Vec<Self> {
+    fn match_all() -> Vec<Self> {
         let all = |addresses| {
             let anywhere = Endpoint { addresses, port: 0 };
             Self {
@@ -53,20 +53,20 @@ impl Traffic {
         vec![all(AddressRange::ANY_V4), all(AddressRange::ANY_V6)]
     }
 
-    fn of_policy(payload: &Payload<'_>) -> Option<Vec<Self>> {
+    fn from_sa_payload(payload: &Payload<'_>) -> Option<Vec<Self>> {
         let mut reader = payload.reader();
         reader.take("DOI and situation", 8).ok()?;
         let first = u8::try_from(reader.u16("first inner payload").ok()?).ok()?;
         reader.u16("SA reserved").ok()?;
-        let inner = Payloads::inside(PayloadType(first), reader).ok()?;
+        let inner = Payloads::parse_nested(PayloadType(first), reader).ok()?;
         let teks = inner.of_type(PayloadType::TEK_POLICY);
-        teks.map(Self::of_tek).collect()
+        teks.map(Self::from_tek_payload).collect()
     }
 
-    fn of_tek(payload: &Payload<'_>) -> Option<Self> {
+    fn from_tek_payload(payload: &Payload<'_>) -> Option<Self> {
         let mut reader = payload.reader();
         let protocol_id = reader.u8("SA TEK protocol-ID").ok()?;
-        IPSEC.contains(&protocol_id).then_some(())?;
+        IPSEC_PROTOCOL_IDS.contains(&protocol_id).then_some(())?;
         Some(Self {
             protocol: reader.u8("protocol of the traffic").ok()?,
             source: Endpoint::parse(&mut reader, "source").ok()?,
@@ -80,7 +80,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::{Chain, End};
+    use crate::wire::{PayloadChain, Trailer};
 
     /// Builds an SA TEK body for UDP from 10.1.0.0/`mask` to 10.2.0.9 port 53, with the unsupported
     /// 3DES transform.
@@ -91,28 +91,33 @@ mod tests {
         [&[protocol_id, 17][..], &source, &destination, &rest].concat()
     }
 
-    fn named_by(policy: &[u8]) -> Vec<Traffic> {
-        let mut chain = Chain::new();
-        let pushed = chain.push_octets(PayloadType::SECURITY_ASSOCIATION, policy);
+    fn selectors_from_sa(policy: &[u8]) -> Vec<TekSelector> {
+        let mut chain = PayloadChain::new();
+        let pushed = chain.push_bytes(PayloadType::SECURITY_ASSOCIATION, policy);
         pushed.expect("it fits");
-        let payloads = Payloads::parse(chain.first(), chain.octets(), 0, End::Exact);
-        Traffic::named_in(&payloads.expect("one payload"))
+        let payloads = Payloads::parse(
+            chain.first_payload_type(),
+            chain.as_bytes(),
+            0,
+            Trailer::Forbidden,
+        );
+        TekSelector::from_payloads(&payloads.expect("one payload"))
     }
 
-    fn named(teks: &[Vec<u8>]) -> Vec<Traffic> {
-        let mut inner = Chain::new();
+    fn selectors_from_teks(teks: &[Vec<u8>]) -> Vec<TekSelector> {
+        let mut inner = PayloadChain::new();
         for tek in teks {
-            let pushed = inner.push_octets(PayloadType::TEK_POLICY, tek);
+            let pushed = inner.push_bytes(PayloadType::TEK_POLICY, tek);
             pushed.expect("it fits");
         }
-        named_by(&[&[0, 0, 0, 2, 0, 0, 0, 0, 0, 16, 0, 0], inner.octets()].concat())
+        selectors_from_sa(&[&[0, 0, 0, 2, 0, 0, 0, 0, 0, 16, 0, 0], inner.as_bytes()].concat())
     }
 
     #[test]
-    fn traffic_is_read_whatever_protects_it_and_is_everything_where_it_cannot_be() {
+    fn extracts_selectors_or_falls_back_to_all_traffic() {
         let mask = [255, 255, 0, 0];
         let network = AddressRange::V4([10, 1, 0, 0].into(), [10, 1, 255, 255].into());
-        let expected = Traffic {
+        let expected = TekSelector {
             protocol: 17,
             source: Endpoint {
                 addresses: network,
@@ -120,17 +125,23 @@ mod tests {
             },
             destination: Endpoint::single([10, 2, 0, 9].into(), 53),
         };
-        assert_eq!(named(&[tek(1, mask), tek(2, mask)]), [expected; 2]);
+        assert_eq!(
+            selectors_from_teks(&[tek(1, mask), tek(2, mask)]),
+            [expected; 2]
+        );
         for unreadable in [tek(3, mask), tek(1, [255, 0, 255, 0]), vec![1]] {
-            assert_eq!(named(&[tek(1, mask), unreadable]), Traffic::everything());
+            assert_eq!(
+                selectors_from_teks(&[tek(1, mask), unreadable]),
+                TekSelector::match_all()
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn no_octets_panic_and_a_tek_always_names_something(octets in prop::collection::vec(0..20_u8, 0..60)) {
-            named_by(&octets);
-            prop_assert!(!named(&[octets]).is_empty());
+        fn arbitrary_tek_yields_a_selector_without_panic(bytes in prop::collection::vec(0..20_u8, 0..60)) {
+            selectors_from_sa(&bytes);
+            prop_assert!(!selectors_from_teks(&[bytes]).is_empty());
         }
     }
 }

@@ -4,9 +4,9 @@
 use std::fs;
 use std::process::Command;
 
-use gdoi::crypto::{Encoding, HashAlgorithm, KeyExchangeGroup};
+use gdoi::crypto::{DigestEncoding, HashAlgorithm, KeyExchangeGroup};
 use gdoi::phase1::Proposal;
-use gdoi::push::receiver::{Received, Receiver};
+use gdoi::push::receiver::{PushOutcome, Receiver};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload};
 use gikev2::wire::Spi;
@@ -15,7 +15,7 @@ use test_support::SeededEntropy;
 use crate::support::{Pair, group, member_config, server_config, shared_key};
 
 /// Wraps datagrams in UDP, IPv4 and Ethernet headers and encodes them as a pcap file.
-fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
+fn build_pcap<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
     let mut capture = vec![0; 24];
     for datagram in datagrams {
         let length = u16::try_from(datagram.len() + 8).expect("short");
@@ -30,8 +30,8 @@ fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
 }
 
 /// Registers the member and returns the datagrams of two rekeys and their acknowledgements.
-fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
-    let registration = pair.registered();
+fn run_rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
+    let registration = pair.expect_registration();
     let receiver = Receiver::from_registration(pair.now, &registration);
     let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
     let new = Spi(0x2001);
@@ -44,7 +44,7 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
         ..KeyDownload::default()
     };
     let deletes = [Delete::Teks(vec![group::TEK])];
-    let key = group::signing_key(HashAlgorithm::Sha256, Encoding::DigestInfo);
+    let key = group::signing_key(HashAlgorithm::Sha256, DigestEncoding::DigestInfo);
     let messages = [(5, &[][..], Some((&policy, &keys))), (6, &deletes, None)];
     let exchanged = messages.map(|(sequence, deletes, update)| {
         let message = PushMessage {
@@ -56,7 +56,7 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
         let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(7));
         let datagram = datagram.expect("a message");
         let received = receiver.handle(pair.now, &datagram);
-        let Ok(Received::Accepted(accepted)) = received else {
+        let Ok(PushOutcome::Accepted(accepted)) = received else {
             panic!("not accepted: {received:?}")
         };
         [
@@ -71,16 +71,16 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
 
 #[test]
 #[ignore = "needs python3 and openssl"]
-fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
+fn captured_exchange_matches_independent_derivation() {
     // The script supports only MODP groups.
     let proposals = Proposal::ALL.into_iter();
     for proposal in proposals.filter(|it| it.group == KeyExchangeGroup::Modp2048) {
         let mut member = member_config();
         member.proposals = vec![proposal];
         let mut pair = Pair::new(member, server_config());
-        let rekeys = rekeys(&mut pair);
+        let rekeys = run_rekeys(&mut pair);
         let registration = pair.wire.iter().map(|(_, datagram)| datagram);
-        let capture = capture(registration.chain(&rekeys));
+        let capture = build_pcap(registration.chain(&rekeys));
         let mut private = pair.entropy.first_secret.expect("a private value");
         private[0] |= 0x80;
         let secrets = format!(
@@ -89,9 +89,9 @@ fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
             hex::encode(&pair.wire[0].1[..8]),
             hex::encode(private)
         );
-        let folder = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let file = |name: &str, content: &[u8]| {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             fs::write(&path, content).expect("a file");
             path
         };

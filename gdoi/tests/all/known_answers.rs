@@ -3,41 +3,47 @@
 
 use std::time::Instant;
 
-use gdoi::crypto::{Encoding, HashAlgorithm, SignatureForm, SigningKey};
+use gdoi::crypto::{DigestEncoding, HashAlgorithm, SignatureFormat, SigningKey};
 use gdoi::initiator::Registration;
 use gdoi::phase1::Proposal;
-use gdoi::push::receiver::{Received, Receiver};
+use gdoi::push::receiver::{PushOutcome, Receiver};
 use gdoi::push::{Kek, PushError, acknowledgement, sender};
-use gdoi::wire::{Chain, End, GroupPolicy, KeyDownload, Payload, PayloadType, Payloads};
+use gdoi::wire::{GroupPolicy, KeyDownload, Payload, PayloadChain, PayloadType, Payloads, Trailer};
 use gikev2::Secret;
 use gikev2::wire::{Identification, RekeySpi};
 use test_support::SeededEntropy;
 
-use crate::support::group::known;
+use crate::support::group::test_vector;
 
-fn read<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload<'_>) -> T) -> T {
-    let mut chain = Chain::new();
-    chain.push_octets(payload_type, body).expect("fits");
-    let payloads = Payloads::parse(chain.first(), chain.octets(), 0, End::Exact);
+fn parse_body<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload<'_>) -> T) -> T {
+    let mut chain = PayloadChain::new();
+    chain.push_bytes(payload_type, body).expect("fits");
+    let payloads = Payloads::parse(
+        chain.first_payload_type(),
+        chain.as_bytes(),
+        0,
+        Trailer::Forbidden,
+    );
     let payloads = payloads.expect("one payload");
     parse(payloads.iter().next().expect("one payload"))
 }
 
 fn spi() -> RekeySpi {
-    RekeySpi(known("SPI of the KEK").try_into().expect("16 bytes"))
+    RekeySpi(test_vector("SPI of the KEK").try_into().expect("16 bytes"))
 }
 
 fn kek() -> Kek {
-    let material = [known("IV of the KEK"), known("key of the KEK")].concat();
+    let material = [test_vector("IV of the KEK"), test_vector("key of the KEK")].concat();
     Kek::new(spi(), &Secret::new(material)).expect("the right length")
 }
 
 /// Returns the registration of a member at 192.0.2.2.
 fn registration() -> Registration {
     let sa = PayloadType::SECURITY_ASSOCIATION;
-    let policy = read(sa, &known("SA with the KEK"), GroupPolicy::parse).expect("a policy");
+    let policy =
+        parse_body(sa, &test_vector("SA with the KEK"), GroupPolicy::parse).expect("a policy");
     let kd = PayloadType::KEY_DOWNLOAD;
-    let keys = read(kd, &known("KD with the KEK"), KeyDownload::parse).expect("keys");
+    let keys = parse_body(kd, &test_vector("KD with the KEK"), KeyDownload::parse).expect("keys");
     Registration {
         group: Identification::group(1),
         policy,
@@ -49,35 +55,38 @@ fn registration() -> Registration {
     }
 }
 
-const FORMS: [(&str, Encoding); 2] = [
-    ("PUSH with a DigestInfo", Encoding::DigestInfo),
-    ("PUSH with a bare hash", Encoding::BareHash),
+const PUSH_ENCODINGS: [(&str, DigestEncoding); 2] = [
+    ("PUSH with a DigestInfo", DigestEncoding::DigestInfo),
+    ("PUSH with a bare hash", DigestEncoding::BareHash),
 ];
 
 #[test]
-fn rekeys_are_read_acknowledged_and_built_to_the_octet_in_either_form() {
+fn push_and_ack_match_test_vectors_in_both_encodings() {
     let now = Instant::now();
-    for (name, encoding) in FORMS {
+    for (name, encoding) in PUSH_ENCODINGS {
         let receiver = Receiver::from_registration(now, &registration());
         let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
-        let received = receiver.handle(now, &known(name));
-        let Ok(Received::Accepted(accepted)) = received else {
+        let received = receiver.handle(now, &test_vector(name));
+        let Ok(PushOutcome::Accepted(accepted)) = received else {
             panic!("{name}: {received:?}");
         };
         let [tek] = &accepted.keys.teks[..] else {
             panic!("one TEK")
         };
-        assert!(tek.encryption.matches(&known("key and salt of the TEK")));
-        let answer = accepted
+        assert!(
+            tek.encryption
+                .matches(&test_vector("key and salt of the TEK"))
+        );
+        let ack = accepted
             .acknowledgement
             .expect("the KEK policy requests acknowledgements");
-        assert_eq!(answer, known("PUSH-ACK of 512 bits"));
+        assert_eq!(ack, test_vector("PUSH-ACK of 512 bits"));
 
-        let form = SignatureForm {
+        let format = SignatureFormat {
             hash: HashAlgorithm::Sha256,
             encoding,
         };
-        let key = SigningKey::from_der(&known("signing key"), form).expect("an RSA key");
+        let key = SigningKey::from_der(&test_vector("signing key"), format).expect("an RSA key");
         let policy = accepted.policy.expect("a policy");
         let message = sender::PushMessage {
             sequence: 5,
@@ -85,26 +94,26 @@ fn rekeys_are_read_acknowledged_and_built_to_the_octet_in_either_form() {
             update: Some((&policy, &accepted.keys)),
         };
         let datagram = sender::build(&message, &kek(), &key, &mut SeededEntropy::new(1));
-        assert_eq!(datagram, Ok(known(name)), "{name}");
+        assert_eq!(datagram, Ok(test_vector(name)), "{name}");
     }
 }
 
 #[test]
-fn the_same_number_does_not_count_twice_in_another_form() {
+fn rejects_replay_with_different_signature_encoding() {
     let now = Instant::now();
     let receiver = Receiver::from_registration(now, &registration());
     let mut receiver = receiver.expect("a KEK we can use").expect("a KEK");
-    let [(first, _), (second, _)] = FORMS;
-    assert!(receiver.handle(now, &known(first)).is_ok());
-    let replayed = receiver.handle(now, &known(second)).err();
+    let [(first, _), (second, _)] = PUSH_ENCODINGS;
+    assert!(receiver.handle(now, &test_vector(first)).is_ok());
+    let replayed = receiver.handle(now, &test_vector(second)).err();
     let (sequence, last) = (5, 5);
     assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
 }
 
 #[test]
-fn acknowledgements_with_either_length_in_their_key_are_right_and_others_are_not() {
+fn verifies_acks_with_either_key_length_and_rejects_forgeries() {
     for name in ["PUSH-ACK of 512 bits", "PUSH-ACK of 256 bits"] {
-        let mut datagram = known(name);
+        let mut datagram = test_vector(name);
         let acknowledgement = acknowledgement::parse(&datagram).expect("well-formed");
         assert_eq!((acknowledgement.spi, acknowledgement.sequence), (spi(), 5));
         assert_eq!(

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use gdoi::crypto::{SignatureForm, SigningKey};
+use gdoi::crypto::{SignatureFormat, SigningKey};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::push::{Kek, acknowledgement};
 use gdoi::responder::{Config, Event, PreSharedKeys, Responder};
@@ -14,12 +14,12 @@ use gikev2::wire::{Identification, RekeySpi};
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
 
-use crate::network::{MULTICAST, Port};
+use crate::network::{HostSockets, MULTICAST};
 use crate::{GROUP, PRE_SHARED_KEY, group};
 
-struct OneKey(Secret);
+struct SinglePsk(Secret);
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, _: IpAddr) -> Option<&Secret> {
         Some(&self.0)
     }
@@ -27,7 +27,7 @@ impl PreSharedKeys for OneKey {
 
 pub(crate) struct KeyServer {
     responder: Responder,
-    port: Port,
+    port: HostSockets,
     entropy: SeededEntropy,
     signing_key: SigningKey,
     policy: GroupPolicy,
@@ -40,18 +40,18 @@ pub(crate) struct KeyServer {
 }
 
 impl KeyServer {
-    pub(crate) fn new(port: Port, form: SignatureForm) -> Self {
+    pub(crate) fn new(port: HostSockets, format: SignatureFormat) -> Self {
         let mut policy = group::policy();
         if let Some(kek) = &mut policy.kek {
-            kek.signature_hash = form.hash;
+            kek.signature_hash = format.hash;
         }
         Self {
-            responder: Responder::new(Config::new(Box::new(OneKey(Secret::from_slice(
+            responder: Responder::new(Config::new(Box::new(SinglePsk(Secret::from_slice(
                 PRE_SHARED_KEY,
             ))))),
             port,
             entropy: SeededEntropy::new(1),
-            signing_key: group::signing_key(form.hash, form.encoding),
+            signing_key: group::signing_key(format.hash, format.encoding),
             policy,
             registered: Vec::new(),
             acknowledged: BTreeSet::new(),
@@ -60,16 +60,19 @@ impl KeyServer {
     }
 
     /// Serves requests until `done` returns `true`. Panics after one minute.
-    pub(crate) fn serve(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + Duration::from_secs(60);
+    pub(crate) fn serve_until(&mut self, description: &str, mut done: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !done(self) {
-            assert!(Instant::now() < end, "no {what} within a minute");
-            self.turn(None);
+            assert!(
+                Instant::now() < deadline,
+                "no {description} within a minute"
+            );
+            self.poll_once(None);
         }
     }
 
     /// Receives at most one datagram, then processes timers, events and outgoing datagrams.
-    fn turn(&mut self, due: Option<Instant>) {
+    fn poll_once(&mut self, due: Option<Instant>) {
         if let Some((remote, datagram)) = self.port.receive(due) {
             let now = Instant::now();
             if Header::parse(&datagram)
@@ -85,21 +88,21 @@ impl KeyServer {
         self.responder
             .handle_timeout(Instant::now(), &mut self.entropy);
         while let Some(event) = self.responder.poll_event() {
-            self.decide(event);
+            self.handle_event(event);
         }
         while let Some(transmit) = self.responder.poll_transmit() {
             self.port.send(&transmit);
         }
     }
 
-    fn decide(&mut self, event: Event) {
-        let answered = match event {
+    fn handle_event(&mut self, event: Event) {
+        let result = match event {
             Event::Registration { handle, request } => {
                 if request.group == Identification::group(GROUP) {
                     let policy = self.policy.clone();
                     self.responder.offer(handle, policy, &mut self.entropy)
                 } else {
-                    self.responder.refuse(handle, None, &mut self.entropy)
+                    self.responder.reject(handle, None, &mut self.entropy)
                 }
             }
             Event::Accepted { handle, sender_ids } => {
@@ -112,16 +115,16 @@ impl KeyServer {
             }
             Event::Rejected { reason, .. } => panic!("rejected: {reason}"),
         };
-        assert_eq!(answered, Ok(()));
+        assert_eq!(result, Ok(()));
     }
 
     fn handle_acknowledgement(&mut self, datagram: &[u8]) {
-        let answer = acknowledgement::parse(datagram).expect("well-formed");
+        let ack = acknowledgement::parse(datagram).expect("well-formed");
         assert!(
-            answer.verify(&group::kek(answer.spi)),
+            ack.verify(&group::kek(ack.spi)),
             "invalid acknowledgement hash"
         );
-        self.acknowledged.insert((answer.spi, answer.sequence));
+        self.acknowledged.insert((ack.spi, ack.sequence));
     }
 
     /// Multicasts a rekey and retransmits it until a member acknowledges it.
@@ -132,15 +135,15 @@ impl KeyServer {
             remote: SocketAddr::from((MULTICAST, 848)),
             payload: built.expect("a message"),
         };
-        let end = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !self.acknowledged.contains(&(kek.spi, message.sequence)) {
-            assert!(Instant::now() < end, "rekey {}", message.sequence);
+            assert!(Instant::now() < deadline, "rekey {}", message.sequence);
             self.port.send(&transmit);
-            let again = Instant::now() + Duration::from_millis(500);
-            while Instant::now() < again
+            let retransmit_at = Instant::now() + Duration::from_millis(500);
+            while Instant::now() < retransmit_at
                 && !self.acknowledged.contains(&(kek.spi, message.sequence))
             {
-                self.turn(Some(again));
+                self.poll_once(Some(retransmit_at));
             }
         }
     }

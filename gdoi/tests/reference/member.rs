@@ -4,26 +4,26 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use gdoi::initiator::{Config, Event, Initiator, Registration};
-use gdoi::push::receiver::{Accepted, Received, Receiver};
+use gdoi::push::receiver::{AcceptedPush, PushOutcome, Receiver};
 use gdoi::wire::{ExchangeType, Header};
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
 
-use crate::network::{Port, SERVER};
+use crate::network::{HostSockets, SERVER};
 use crate::{GROUP, PRE_SHARED_KEY};
 
 pub(crate) struct Member {
     initiator: Initiator,
-    port: Port,
+    port: HostSockets,
     entropy: SeededEntropy,
     pub(crate) registration: Option<Box<Registration>>,
     receiver: Option<Receiver>,
-    pub(crate) rekeys: Vec<Accepted>,
+    pub(crate) rekeys: Vec<AcceptedPush>,
 }
 
 impl Member {
-    pub(crate) fn new(port: Port) -> Self {
+    pub(crate) fn new(port: HostSockets) -> Self {
         let mut entropy = SeededEntropy::new(2);
         let secret = Secret::from_slice(PRE_SHARED_KEY);
         let config = Config::new(secret, Identification::group(GROUP));
@@ -39,10 +39,13 @@ impl Member {
     }
 
     /// Runs the member until `done` returns `true`. Panics after one minute.
-    pub(crate) fn run(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + Duration::from_secs(60);
+    pub(crate) fn run_until(&mut self, description: &str, mut done: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !done(self) {
-            assert!(Instant::now() < end, "no {what} within a minute");
+            assert!(
+                Instant::now() < deadline,
+                "no {description} within a minute"
+            );
             while let Some(transmit) = self.initiator.poll_transmit() {
                 self.port.send(&transmit);
             }
@@ -70,16 +73,16 @@ impl Member {
         let Some(receiver) = &mut self.receiver else {
             return;
         };
-        let answer = match receiver.handle(now, datagram) {
-            Ok(Received::Accepted(accepted)) => {
-                let answer = accepted.acknowledgement.clone();
+        let ack = match receiver.handle(now, datagram) {
+            Ok(PushOutcome::Accepted(accepted)) => {
+                let ack = accepted.acknowledgement.clone();
                 self.rekeys.push(*accepted);
-                answer
+                ack
             }
-            Ok(Received::Duplicate { acknowledgement }) => acknowledgement,
+            Ok(PushOutcome::Duplicate { acknowledgement }) => acknowledgement,
             Err(error) => panic!("rekey not accepted: {error}"),
         };
-        if let Some(payload) = answer {
+        if let Some(payload) = ack {
             self.port.send(&Transmit {
                 local: self.port.address,
                 remote,

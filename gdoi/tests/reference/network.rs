@@ -34,8 +34,8 @@ fn ip(arguments: &str) {
 
 impl Network {
     pub(crate) fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("gdoi-{}-{number}", std::process::id());
         let names = [format!("{prefix}-ks"), format!("{prefix}-gm")];
         let network = Self { names };
@@ -78,20 +78,20 @@ impl Network {
     }
 
     /// Binds the unicast and multicast sockets on port 848 in the namespace that has `address`.
-    pub(crate) fn port(&self, address: Ipv4Addr) -> Port {
+    pub(crate) fn bind(&self, address: Ipv4Addr) -> HostSockets {
         let namespace = Path::new("/run/netns").join(self.namespace(address));
         // Bind on a temporary thread. A socket stays in the network namespace in which it was
         // created.
         let sockets = std::thread::spawn(move || {
             let namespace = File::open(namespace).expect("a namespace");
             setns(namespace, CloneFlags::CLONE_NEWNET).expect("root");
-            let own = UdpSocket::bind((address, PORT)).expect("a free port");
+            let unicast = UdpSocket::bind((address, PORT)).expect("a free port");
             let group = UdpSocket::bind((MULTICAST, PORT)).expect("a free port");
             let joined = group.join_multicast_v4(&MULTICAST, &address);
             joined.expect("a group");
-            [own, group]
+            [unicast, group]
         });
-        Port {
+        HostSockets {
             address: SocketAddrV4::new(address, PORT).into(),
             sockets: sockets.join().expect("sockets"),
         }
@@ -115,7 +115,7 @@ impl Process {
     }
 
     /// Returns whether the process exited successfully, or `None` if it is still running.
-    pub(crate) fn ended(&mut self) -> Option<bool> {
+    pub(crate) fn exit_success(&mut self) -> Option<bool> {
         let status = self.0.try_wait().expect("the child's exit status");
         status.map(|status| status.success())
     }
@@ -136,41 +136,41 @@ impl Drop for Process {
 }
 
 /// The unicast and multicast sockets in one namespace.
-pub(crate) struct Port {
+pub(crate) struct HostSockets {
     pub(crate) address: SocketAddr,
     sockets: [UdpSocket; 2],
 }
 
-impl Port {
+impl HostSockets {
     /// Receives a datagram and its source address. Returns `None` if nothing arrives by `due` or
     /// within 100 ms, whichever is sooner.
     pub(crate) fn receive(&self, due: Option<Instant>) -> Option<(SocketAddr, Vec<u8>)> {
-        let patience = Duration::from_millis(100);
-        let wait = due.map_or(patience, |due| {
-            patience.min(due.saturating_duration_since(Instant::now()))
+        let timeout = Duration::from_millis(100);
+        let wait = due.map_or(timeout, |due| {
+            timeout.min(due.saturating_duration_since(Instant::now()))
         });
-        let mut waiting = self
+        let mut poll_fds = self
             .sockets
             .each_ref()
             .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
         poll(
-            &mut waiting,
+            &mut poll_fds,
             PollTimeout::try_from(wait).expect("a short time"),
         )
         .expect("poll succeeds");
-        let ready = waiting.map(|it| it.any().unwrap_or(false));
+        let ready = poll_fds.map(|it| it.any().unwrap_or(false));
         let (socket, _) = self.sockets.iter().zip(ready).find(|(_, ready)| *ready)?;
-        let mut octets = vec![0; 65_535];
+        let mut bytes = vec![0; 65_535];
         // Treat an ICMP error caused by an earlier datagram as no data.
-        let (length, remote) = socket.recv_from(&mut octets).ok()?;
-        octets.truncate(length);
-        Some((remote, octets))
+        let (length, remote) = socket.recv_from(&mut bytes).ok()?;
+        bytes.truncate(length);
+        Some((remote, bytes))
     }
 
     pub(crate) fn send(&self, transmit: &Transmit) {
-        let [own, _] = &self.sockets;
+        let [unicast, _] = &self.sockets;
         assert_eq!(transmit.local, self.address);
         // Ignore send errors. If the peer is not listening yet, the message is retransmitted.
-        let _ = own.send_to(&transmit.payload, transmit.remote);
+        let _ = unicast.send_to(&transmit.payload, transmit.remote);
     }
 }

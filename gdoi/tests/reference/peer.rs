@@ -1,6 +1,6 @@
 //! Tests of registration and several rekeys against `peer.py`, as both key server and member.
 
-use gdoi::crypto::{Encoding, HashAlgorithm, SignatureForm};
+use gdoi::crypto::{DigestEncoding, HashAlgorithm, SignatureFormat};
 use gdoi::push::sender::PushMessage;
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload};
 use gikev2::wire::{RekeySpi, Spi};
@@ -13,13 +13,13 @@ use crate::{GROUP, PRE_SHARED_KEY, group};
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
+fn member_interoperates_with_python_key_server() {
     let network = Network::new();
-    let port = network.port(MEMBER);
+    let port = network.bind(MEMBER);
     let arguments = ["key-server", &SERVER.to_string(), "1", "gcm"];
     let server = network.start(SERVER, "peer.py", &arguments);
     let mut member = Member::new(port);
-    member.run("registration", |member| member.registration.is_some());
+    member.run_until("registration", |member| member.registration.is_some());
     let registration = member.registration.as_ref().expect("a registration");
     assert_eq!(registration.policy.teks.len(), 1);
     assert_eq!(
@@ -29,8 +29,8 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
 
     // The script sends TEKs, then a new KEK, then a TEK under the new KEK.
     let first = registration.policy.kek.as_ref().expect("a KEK").spi;
-    member.run("TEK under a new KEK", |member| {
-        let new = |rekey: &gdoi::push::receiver::Accepted| {
+    member.run_until("TEK under a new KEK", |member| {
+        let new = |rekey: &gdoi::push::receiver::AcceptedPush| {
             rekey.spi != first && !rekey.keys.teks.is_empty()
         };
         member.rekeys.iter().any(new)
@@ -38,7 +38,7 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
     assert!(member.rekeys.iter().any(|it| it.new_kek.is_some()));
     // The script deletes all TEKs when it shuts down.
     kill(server.id(), Signal::SIGTERM).expect("the child can be signalled");
-    member.run("deletion", |member| {
+    member.run_until("deletion", |member| {
         let last = member.rekeys.last();
         last.is_some_and(|last| last.deletes.all_teks)
     });
@@ -49,15 +49,15 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn its_member_registers_with_our_key_server_and_takes_rekeys_in_every_form() {
-    let serve = |hash: HashAlgorithm, encoding: Encoding| {
+fn key_server_interoperates_with_python_member() {
+    let serve = |hash: HashAlgorithm, encoding: DigestEncoding| {
         let network = Network::new();
-        let form = SignatureForm { hash, encoding };
-        let mut server = KeyServer::new(network.port(SERVER), form);
+        let form = SignatureFormat { hash, encoding };
+        let mut server = KeyServer::new(network.bind(SERVER), form);
         let key = std::str::from_utf8(PRE_SHARED_KEY).expect("text");
-        let [own, other, group] = [MEMBER.to_string(), SERVER.to_string(), GROUP.to_string()];
-        let member = network.start(MEMBER, "peer.py", &["member", &own, &other, &group, key]);
-        server.serve("registration", |_| member.log().contains("\nregistered\n"));
+        let [local, remote, group] = [MEMBER.to_string(), SERVER.to_string(), GROUP.to_string()];
+        let member = network.start(MEMBER, "peer.py", &["member", &local, &remote, &group, key]);
+        server.serve_until("registration", |_| member.log().contains("\nregistered\n"));
         assert_eq!(server.registered, [1]);
         rekey(&mut server, hash);
         let log = member.log();
@@ -77,9 +77,9 @@ fn its_member_registers_with_our_key_server_and_takes_rekeys_in_every_form() {
     };
     std::thread::scope(|scope| {
         for (hash, encoding) in [
-            (HashAlgorithm::Sha256, Encoding::DigestInfo),
-            (HashAlgorithm::Sha256, Encoding::BareHash),
-            (HashAlgorithm::Sha1, Encoding::DigestInfo),
+            (HashAlgorithm::Sha256, DigestEncoding::DigestInfo),
+            (HashAlgorithm::Sha256, DigestEncoding::BareHash),
+            (HashAlgorithm::Sha1, DigestEncoding::DigestInfo),
         ] {
             scope.spawn(move || serve(hash, encoding));
         }

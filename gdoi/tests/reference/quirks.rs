@@ -1,7 +1,7 @@
 //! Tests against a scripted member and key server that emulate router quirks. The scripts verify
 //! every hash and signature they receive and print "good" or "BAD".
 
-use gdoi::crypto::SignatureForm;
+use gdoi::crypto::SignatureFormat;
 use gdoi::wire::{GroupPolicy, KeyDownload};
 use gikev2::wire::Spi;
 
@@ -11,26 +11,30 @@ use crate::member::Member;
 use crate::network::{MEMBER, Network, Process, SERVER};
 
 /// Starts `probe.py` as `role`.
-fn start(network: &Network, role: &str, odd: &[&str]) -> Process {
+fn start(network: &Network, role: &str, quirks: &[&str]) -> Process {
     let (local, remote) = if role == "member" {
         (MEMBER, SERVER)
     } else {
         (SERVER, MEMBER)
     };
-    let (own, other) = (local.to_string(), remote.to_string());
-    network.start(local, "probe.py", &[&[role, &own, &other], odd].concat())
+    let (local_arg, remote_arg) = (local.to_string(), remote.to_string());
+    network.start(
+        local,
+        "probe.py",
+        &[&[role, &local_arg, &remote_arg], quirks].concat(),
+    )
 }
 
-fn check(process: &Process, odd: &[&str], ended: Option<bool>) {
+fn assert_script_passed(process: &Process, quirks: &[&str], exit_success: Option<bool>) {
     let log = process.log();
-    let good = ended == Some(true) && log.contains("good") && !log.contains("BAD");
-    assert!(good, "{odd:?}: {log}");
+    let good = exit_success == Some(true) && log.contains("good") && !log.contains("BAD");
+    assert!(good, "{quirks:?}: {log}");
 }
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn members_with_oddities_register_and_take_rekeys() {
-    let oddities: [(&[&str], &[u16]); 3] = [
+fn interoperates_with_member_quirks() {
+    let cases: [(&[&str], &[u16]); 3] = [
         (&[], &[1]),
         (
             &[
@@ -45,11 +49,11 @@ fn members_with_oddities_register_and_take_rekeys() {
         ),
         (&["basic", "identity-port", "again", "leave"], &[1, 1]),
     ];
-    let serve = |odd: &[&str], registered: &[u16]| {
+    let serve = |quirks: &[&str], registered: &[u16]| {
         let network = Network::new();
-        let mut server = KeyServer::new(network.port(SERVER), SignatureForm::default());
-        let mut member = start(&network, "member", odd);
-        server.serve("registration", |it| it.registered.len() == registered.len());
+        let mut server = KeyServer::new(network.bind(SERVER), SignatureFormat::default());
+        let mut member = start(&network, "member", quirks);
+        server.serve_until("registration", |it| it.registered.len() == registered.len());
         assert_eq!(server.registered, registered);
         for sequence in [1, 2] {
             let spi = Spi(0x1000 + sequence);
@@ -63,25 +67,25 @@ fn members_with_oddities_register_and_take_rekeys() {
             };
             server.push_keys(&group::kek(group::KEK), sequence, &policy, &keys);
         }
-        assert_eq!(server.closed, usize::from(odd.contains(&"leave")));
-        let mut ended = None;
-        server.serve("member exit", |_| {
-            ended = member.ended();
-            ended.is_some()
+        assert_eq!(server.closed, usize::from(quirks.contains(&"leave")));
+        let mut exit_success = None;
+        server.serve_until("member exit", |_| {
+            exit_success = member.exit_success();
+            exit_success.is_some()
         });
-        check(&member, odd, ended);
+        assert_script_passed(&member, quirks, exit_success);
     };
     std::thread::scope(|scope| {
-        for (odd, registered) in oddities {
-            scope.spawn(|| serve(odd, registered));
+        for (quirks, registered) in cases {
+            scope.spawn(|| serve(quirks, registered));
         }
     });
 }
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn key_servers_with_oddities_are_registered_with_and_their_rekeys_taken() {
-    let oddities: [&[&str]; 4] = [
+fn interoperates_with_key_server_quirks() {
+    let cases: [&[&str]; 4] = [
         &[],
         &[
             "two", "basic", "private", "der-bits", "raw-hash", "from-0", "short-id",
@@ -89,24 +93,24 @@ fn key_servers_with_oddities_are_registered_with_and_their_rekeys_taken() {
         &["unicast", "minimal", "no-bits", "padded-length"],
         &["no-ack"],
     ];
-    let register = |odd: &[&str]| {
+    let register = |quirks: &[&str]| {
         let network = Network::new();
-        let port = network.port(MEMBER);
-        let mut server = start(&network, "key-server", odd);
+        let port = network.bind(MEMBER);
+        let mut server = start(&network, "key-server", quirks);
         let mut member = Member::new(port);
-        let mut ended = None;
-        member.run("key server exit", |_| {
-            ended = server.ended();
-            ended.is_some()
+        let mut exit_success = None;
+        member.run_until("key server exit", |_| {
+            exit_success = server.exit_success();
+            exit_success.is_some()
         });
-        check(&server, odd, ended);
-        assert_eq!(member.rekeys.len(), 6, "{odd:?}");
+        assert_script_passed(&server, quirks, exit_success);
+        assert_eq!(member.rekeys.len(), 6, "{quirks:?}");
         let last = &member.rekeys[5].deletes;
-        assert!(last.all_teks && last.no_kek, "{odd:?}");
+        assert!(last.all_teks && last.no_kek, "{quirks:?}");
     };
     std::thread::scope(|scope| {
-        for odd in oddities {
-            scope.spawn(move || register(odd));
+        for quirks in cases {
+            scope.spawn(move || register(quirks));
         }
     });
 }

@@ -136,7 +136,7 @@ impl AeadKey {
         &self.material
     }
 
-    /// Encrypts `octets` and appends the integrity check value. The IV must never repeat under one
+    /// Encrypts `bytes` and appends the integrity check value. The IV must never repeat under one
     /// key.
     ///
     /// # Errors
@@ -145,10 +145,10 @@ impl AeadKey {
         &self,
         iv: [u8; IV_LENGTH],
         associated_data: &[u8],
-        octets: &mut Vec<u8>,
+        bytes: &mut Vec<u8>,
     ) -> Result<(), AeadError> {
         self.key
-            .seal_in_place_append_tag(self.nonce(iv), aead::Aad::from(associated_data), octets)
+            .seal_in_place_append_tag(self.nonce(iv), aead::Aad::from(associated_data), bytes)
             .map_err(|_| AeadError::TooLong)
     }
 
@@ -162,12 +162,12 @@ impl AeadKey {
         associated_data: &[u8],
         sealed: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-        let mut octets = Zeroizing::new(sealed.to_vec());
+        let mut bytes = Zeroizing::new(sealed.to_vec());
         let aad = aead::Aad::from(associated_data);
-        let opened = self.key.open_in_place(self.nonce(iv), aad, &mut octets);
+        let opened = self.key.open_in_place(self.nonce(iv), aad, &mut bytes);
         let length = opened.map_err(|_| OpenError)?.len();
-        octets.truncate(length);
-        Ok(octets)
+        bytes.truncate(length);
+        Ok(bytes)
     }
 
     fn nonce(&self, iv: [u8; IV_LENGTH]) -> aead::Nonce {

@@ -6,9 +6,9 @@ use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
     parts.iter().for_each(|part| context.update(part));
-    let mut octets = [0; 32];
-    octets.copy_from_slice(context.finish().as_ref());
-    octets
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(context.finish().as_ref());
+    bytes
 }
 
 /// Returns the SHA-1 hash of the concatenated `parts`. Used only for NAT detection (RFC 7296 §2.23)
@@ -16,7 +16,7 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
 pub fn sha1(parts: &[&[u8]]) -> [u8; 20] {
     let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     parts.iter().for_each(|part| context.update(part));
-    let mut octets = [0; 20];
-    octets.copy_from_slice(context.finish().as_ref());
-    octets
+    let mut bytes = [0; 20];
+    bytes.copy_from_slice(context.finish().as_ref());
+    bytes
 }

@@ -61,7 +61,7 @@ struct Curve {
 }
 
 impl Curve {
-    fn of(method: KeyExchangeMethod) -> Option<Self> {
+    fn for_method(method: KeyExchangeMethod) -> Option<Self> {
         let (algorithm, private_length, public_length, has_point_prefix) = match method {
             KeyExchangeMethod::CURVE25519 => (&agreement::X25519, 32, 32, false),
             KeyExchangeMethod::ECP_256 => (&agreement::ECDH_P256, 32, 64, true),
@@ -78,11 +78,14 @@ impl Curve {
     }
 
     /// Generates a private key, retrying if the scalar is zero or not less than the group order.
-    fn private_key(self, entropy: &mut dyn Entropy) -> Result<PrivateKey, KeyExchangeError> {
-        let mut octets = Zeroizing::new(vec![0; self.private_length]);
+    fn generate_private_key(
+        self,
+        entropy: &mut dyn Entropy,
+    ) -> Result<PrivateKey, KeyExchangeError> {
+        let mut bytes = Zeroizing::new(vec![0; self.private_length]);
         for _ in 0..SCALAR_ATTEMPTS {
-            entropy.fill(&mut octets);
-            if let Ok(key) = PrivateKey::from_private_key(self.algorithm, &octets) {
+            entropy.fill(&mut bytes);
+            if let Ok(key) = PrivateKey::from_private_key(self.algorithm, &bytes) {
                 return Ok(key);
             }
         }
@@ -105,7 +108,7 @@ impl Curve {
         let peer = UnparsedPublicKey::new(self.algorithm, [prefix, peer].concat());
         agreement::agree(key, peer, invalid, |secret| {
             // RFC 8031 §3.2: an all-zero result means a point of small order.
-            if secret.iter().all(|octet| *octet == 0) {
+            if secret.iter().all(|byte| *byte == 0) {
                 return Err(invalid);
             }
             Ok(Secret::from_slice(secret))
@@ -130,17 +133,17 @@ fn check_length(
 
 /// Returns whether the key exchange method is supported.
 pub fn is_supported(method: KeyExchangeMethod) -> bool {
-    method == KeyExchangeMethod::ML_KEM_768 || Curve::of(method).is_some()
+    method == KeyExchangeMethod::ML_KEM_768 || Curve::for_method(method).is_some()
 }
 
 /// The initiator's half of a key exchange, between sending its value and receiving the peer's.
 pub struct PendingKeyExchange {
     method: KeyExchangeMethod,
     public: Vec<u8>,
-    private: Private,
+    private: EphemeralKey,
 }
 
-enum Private {
+enum EphemeralKey {
     Curve(Curve, PrivateKey),
     MlKem768(Box<ml_kem_768::DecapsulationKey>),
 }
@@ -161,15 +164,15 @@ impl PendingKeyExchange {
             return Ok(Self {
                 method,
                 public: key.encapsulation_key().to_bytes().to_vec(),
-                private: Private::MlKem768(Box::new(key)),
+                private: EphemeralKey::MlKem768(Box::new(key)),
             });
         }
-        let curve = Curve::of(method).ok_or(KeyExchangeError::Unsupported(method))?;
-        let key = curve.private_key(entropy)?;
+        let curve = Curve::for_method(method).ok_or(KeyExchangeError::Unsupported(method))?;
+        let key = curve.generate_private_key(entropy)?;
         Ok(Self {
             method,
             public: curve.public_value(&key)?,
-            private: Private::Curve(curve, key),
+            private: EphemeralKey::Curve(curve, key),
         })
     }
 
@@ -190,8 +193,8 @@ impl PendingKeyExchange {
     /// [`KeyExchangeError::Length`], [`KeyExchangeError::InvalidPublicValue`].
     pub fn finish(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
-            Private::Curve(curve, key) => curve.agree(key, peer),
-            Private::MlKem768(key) => {
+            EphemeralKey::Curve(curve, key) => curve.agree(key, peer),
+            EphemeralKey::MlKem768(key) => {
                 check_length(self.method, CIPHERTEXT_LENGTH, peer)?;
                 let shared = key
                     .decapsulate_slice(peer)
@@ -216,8 +219,8 @@ pub fn respond(
     if method == KeyExchangeMethod::ML_KEM_768 {
         return encapsulate(peer, entropy);
     }
-    let curve = Curve::of(method).ok_or(KeyExchangeError::Unsupported(method))?;
-    let key = curve.private_key(entropy)?;
+    let curve = Curve::for_method(method).ok_or(KeyExchangeError::Unsupported(method))?;
+    let key = curve.generate_private_key(entropy)?;
     let secret = curve.agree(&key, peer)?;
     Ok((curve.public_value(&key)?, secret))
 }

@@ -20,7 +20,7 @@ pub enum Prf {
 /// The requested prf+ output exceeds the limit of 255 blocks (RFC 7296 §2.13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("prf+ cannot produce {length} bytes")]
-pub struct TooLong {
+pub struct OutputTooLong {
     /// Requested output length in bytes.
     pub length: usize,
 }
@@ -77,20 +77,25 @@ impl Prf {
     ///
     /// # Errors
     /// [`OutputTooLong`] if more than 255 blocks are needed.
-    pub fn plus(self, key: &[u8], seed: &[&[u8]], length: usize) -> Result<Secret, TooLong> {
+    pub fn prf_plus(
+        self,
+        key: &[u8],
+        seed: &[&[u8]],
+        length: usize,
+    ) -> Result<Secret, OutputTooLong> {
         let key = hmac::Key::new(self.algorithm(), key);
-        let mut octets = Vec::with_capacity(length.saturating_add(self.length()));
+        let mut bytes = Vec::with_capacity(length.saturating_add(self.length()));
         let mut previous = Secret::new(Vec::new());
         let mut counter: u8 = 0;
-        while octets.len() < length {
-            counter = counter.checked_add(1).ok_or(TooLong { length })?;
-            let counter_octet = [counter];
-            let parts = [&[previous.as_bytes()][..], seed, &[&counter_octet[..]]].concat();
+        while bytes.len() < length {
+            counter = counter.checked_add(1).ok_or(OutputTooLong { length })?;
+            let counter_byte = [counter];
+            let parts = [&[previous.as_bytes()][..], seed, &[&counter_byte[..]]].concat();
             previous = compute_with(&key, &parts);
-            octets.extend_from_slice(previous.as_bytes());
+            bytes.extend_from_slice(previous.as_bytes());
         }
-        octets.truncate(length);
-        Ok(Secret::new(octets))
+        bytes.truncate(length);
+        Ok(Secret::new(bytes))
     }
 }
 

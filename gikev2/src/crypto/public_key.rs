@@ -9,12 +9,12 @@ use x509_parser::prelude::FromDer;
 use x509_parser::public_key::{PublicKey as ParsedKey, RSAPublicKey};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::signature::{LEAST_RSA_BITS, SignatureAlgorithm, SignatureError};
+use super::signature::{MIN_RSA_BITS, SignatureAlgorithm, SignatureError};
 
 /// Maximum size of a SubjectPublicKeyInfo in bytes, more than enough for an 8192-bit RSA key.
-const MOST_OCTETS: usize = 2048;
+const MAX_SPKI_LEN: usize = 2048;
 /// Maximum size of an RSA modulus in bits.
-const MOST_RSA_BITS: usize = 8192;
+const MAX_RSA_BITS: usize = 8192;
 
 const RSA_ENCRYPTION: &str = "1.2.840.113549.1.1.1";
 const RSASSA_PSS: &str = "1.2.840.113549.1.1.10";
@@ -25,7 +25,7 @@ const ED25519_KEY: &str = "1.3.101.112";
 
 /// The type of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum KeyType {
     Rsa,
     /// An RSA key that is bound to one algorithm by its own parameters (RFC 4055 §3.1).
     RsaPss(SignatureAlgorithm),
@@ -37,7 +37,7 @@ enum Kind {
 /// A public key whose type and size have been validated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey {
-    kind: Kind,
+    kind: KeyType,
     /// The subjectPublicKey bits: RSAPublicKey, uncompressed point, or 32 bytes.
     key: Vec<u8>,
     spki: Vec<u8>,
@@ -50,14 +50,14 @@ impl PublicKey {
     /// [`SignatureError::PublicKey`] for unsupported key types, [`SignatureError::WeakKey`] for
     /// short RSA keys.
     pub fn from_spki(der: &[u8]) -> Result<Self, SignatureError> {
-        if der.len() > MOST_OCTETS {
+        if der.len() > MAX_SPKI_LEN {
             return Err(SignatureError::PublicKey);
         }
         let Ok(([], spki)) = SubjectPublicKeyInfo::from_der(der) else {
             return Err(SignatureError::PublicKey);
         };
         Ok(Self {
-            kind: kind(&spki)?,
+            kind: parse_key_type(&spki)?,
             key: spki.subject_public_key.data.to_vec(),
             spki: der.to_vec(),
         })
@@ -70,7 +70,7 @@ impl PublicKey {
 
     /// Returns whether both keys have the same key bits. Ignores the algorithm identifier, which
     /// has two forms for RSA.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn is_same_key(&self, other: &Self) -> bool {
         self.key == other.key
     }
 
@@ -78,7 +78,7 @@ impl PublicKey {
     /// AlgorithmIdentifier.
     pub fn supports(&self, algorithm_identifier: &[u8]) -> bool {
         SignatureAlgorithm::from_algorithm_identifier(algorithm_identifier)
-            .is_some_and(|algorithm| self.verification(algorithm).is_some())
+            .is_some_and(|algorithm| self.verification_algorithm(algorithm).is_some())
     }
 
     /// Verifies `signature` over `message`. `algorithm_identifier` is the DER AlgorithmIdentifier
@@ -94,37 +94,37 @@ impl PublicKey {
         signature: &[u8],
     ) -> Result<(), SignatureError> {
         let algorithm = SignatureAlgorithm::from_algorithm_identifier(algorithm_identifier)
-            .and_then(|algorithm| self.verification(algorithm))
+            .and_then(|algorithm| self.verification_algorithm(algorithm))
             .ok_or(SignatureError::Algorithm)?;
         self.verify_with(algorithm, message, signature)
     }
 
     /// Returns whether this is an RSA key that is not restricted to RSASSA-PSS.
     pub fn is_rsa(&self) -> bool {
-        self.kind == Kind::Rsa
+        self.kind == KeyType::Rsa
     }
 
     /// Returns the aws-lc-rs verifier for `algorithm`, or `None` if the algorithm does not match
     /// the key type.
-    pub(super) fn verification(
+    pub(super) fn verification_algorithm(
         &self,
         algorithm: SignatureAlgorithm,
     ) -> Option<&'static dyn VerificationAlgorithm> {
         let kind = match self.kind {
-            Kind::RsaPss(bound) if bound == algorithm => Kind::Rsa,
+            KeyType::RsaPss(bound) if bound == algorithm => KeyType::Rsa,
             kind => kind,
         };
         Some(match (kind, algorithm) {
-            (Kind::Rsa, SignatureAlgorithm::RsaPssSha256) => &RSA_PSS_2048_8192_SHA256,
-            (Kind::Rsa, SignatureAlgorithm::RsaPssSha384) => &RSA_PSS_2048_8192_SHA384,
-            (Kind::Rsa, SignatureAlgorithm::RsaPssSha512) => &RSA_PSS_2048_8192_SHA512,
-            (Kind::P256, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P256_SHA256_ASN1,
-            (Kind::P256, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P256_SHA384_ASN1,
-            (Kind::P256, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P256_SHA512_ASN1,
-            (Kind::P384, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P384_SHA256_ASN1,
-            (Kind::P384, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P384_SHA384_ASN1,
-            (Kind::P384, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P384_SHA512_ASN1,
-            (Kind::Ed25519, SignatureAlgorithm::Ed25519) => &ED25519,
+            (KeyType::Rsa, SignatureAlgorithm::RsaPssSha256) => &RSA_PSS_2048_8192_SHA256,
+            (KeyType::Rsa, SignatureAlgorithm::RsaPssSha384) => &RSA_PSS_2048_8192_SHA384,
+            (KeyType::Rsa, SignatureAlgorithm::RsaPssSha512) => &RSA_PSS_2048_8192_SHA512,
+            (KeyType::P256, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P256_SHA256_ASN1,
+            (KeyType::P256, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P256_SHA384_ASN1,
+            (KeyType::P256, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P256_SHA512_ASN1,
+            (KeyType::P384, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P384_SHA256_ASN1,
+            (KeyType::P384, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P384_SHA384_ASN1,
+            (KeyType::P384, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P384_SHA512_ASN1,
+            (KeyType::Ed25519, SignatureAlgorithm::Ed25519) => &ED25519,
             _ => return None,
         })
     }
@@ -142,7 +142,7 @@ impl PublicKey {
     }
 }
 
-fn kind(spki: &SubjectPublicKeyInfo<'_>) -> Result<Kind, SignatureError> {
+fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureError> {
     let curve = || {
         spki.algorithm
             .parameters
@@ -151,20 +151,20 @@ fn kind(spki: &SubjectPublicKeyInfo<'_>) -> Result<Kind, SignatureError> {
             .map(|oid| oid.to_id_string())
     };
     match spki.algorithm.algorithm.to_id_string().as_str() {
-        RSA_ENCRYPTION => check_modulus(spki).map(|()| Kind::Rsa),
+        RSA_ENCRYPTION => check_modulus(spki).map(|()| KeyType::Rsa),
         RSASSA_PSS => {
             // The PSS parameters are required, and restrict the key to one signature algorithm.
-            let algorithm = content(spki.raw)
-                .and_then(SignatureAlgorithm::at_start_of)
+            let algorithm = sequence_contents(spki.raw)
+                .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;
-            check_modulus(spki).map(|()| Kind::RsaPss(algorithm))
+            check_modulus(spki).map(|()| KeyType::RsaPss(algorithm))
         }
         EC_PUBLIC_KEY => match curve().as_deref() {
-            Some(P256) => Ok(Kind::P256),
-            Some(P384) => Ok(Kind::P384),
+            Some(P256) => Ok(KeyType::P256),
+            Some(P384) => Ok(KeyType::P384),
             _ => Err(SignatureError::PublicKey),
         },
-        ED25519_KEY if spki.subject_public_key.data.len() == 32 => Ok(Kind::Ed25519),
+        ED25519_KEY if spki.subject_public_key.data.len() == 32 => Ok(KeyType::Ed25519),
         _ => Err(SignatureError::PublicKey),
     }
 }
@@ -175,14 +175,14 @@ fn check_modulus(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureError> 
     let bits = ParsedKey::RSA(key).key_size();
     match bits {
         _ if !rest.is_empty() => Err(SignatureError::PublicKey),
-        LEAST_RSA_BITS..=MOST_RSA_BITS => Ok(()),
-        _ if bits < LEAST_RSA_BITS => Err(SignatureError::WeakKey { bits }),
+        MIN_RSA_BITS..=MAX_RSA_BITS => Ok(()),
+        _ if bits < MIN_RSA_BITS => Err(SignatureError::WeakKey { bits }),
         _ => Err(SignatureError::PublicKey),
     }
 }
 
 /// Returns the contents of an already validated DER SEQUENCE by skipping its header.
-pub(super) fn content(sequence: &[u8]) -> Option<&[u8]> {
+pub(super) fn sequence_contents(sequence: &[u8]) -> Option<&[u8]> {
     let header = match sequence.get(1)? {
         0..=0x7f => 2,
         long => usize::from(long & 0x7f).checked_add(2)?,

@@ -13,20 +13,20 @@ pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
     /// Creates a secret that takes ownership of `bytes`.
-    pub fn new(octets: Vec<u8>) -> Self {
-        Self(Zeroizing::new(octets))
+    pub fn new(bytes: Vec<u8>) -> Self {
+        Self(Zeroizing::new(bytes))
     }
 
     /// Creates a secret from a copy of `bytes`.
-    pub fn from_slice(octets: &[u8]) -> Self {
-        Self::new(octets.to_vec())
+    pub fn from_slice(bytes: &[u8]) -> Self {
+        Self::new(bytes.to_vec())
     }
 
     /// Generates a random secret of `length` bytes.
     pub fn random(length: usize, entropy: &mut dyn Entropy) -> Self {
-        let mut octets = vec![0; length];
-        entropy.fill(&mut octets);
-        Self::new(octets)
+        let mut bytes = vec![0; length];
+        entropy.fill(&mut bytes);
+        Self::new(bytes)
     }
 
     /// Returns the secret bytes. The caller must not copy them anywhere that outlives the secret.
@@ -50,8 +50,8 @@ impl Secret {
     }
 
     /// Returns whether the secret equals `bytes`. The running time depends only on the lengths.
-    pub fn matches(&self, octets: &[u8]) -> bool {
-        self.0.as_slice().ct_eq(octets).into()
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        self.0.as_slice().ct_eq(bytes).into()
     }
 }
 

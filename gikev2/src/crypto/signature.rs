@@ -13,7 +13,7 @@ use aws_lc_rs::signature::{
 use crate::wire::HashAlgorithmId;
 
 /// Minimum size of an RSA modulus in bits.
-pub const LEAST_RSA_BITS: usize = 2048;
+pub const MIN_RSA_BITS: usize = 2048;
 
 /// Returns the DER AlgorithmIdentifier of RSASSA-PSS with a SHA-2 hash, MGF1 with the same hash,
 /// and a hash-sized salt (RFC 7427 A.4). `hash` is the last byte of the hash OID, the only byte in
@@ -93,7 +93,7 @@ impl SignatureAlgorithm {
 
     /// Returns the algorithm whose AlgorithmIdentifier is a prefix of `der`. DER is
     /// self-delimiting, so trailing bytes cannot belong to the identifier.
-    pub(super) fn at_start_of(der: &[u8]) -> Option<Self> {
+    pub(super) fn from_der_prefix(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
@@ -122,7 +122,7 @@ pub enum SignatureError {
     #[error("the public key is not an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PublicKey,
     /// The RSA key is too short.
-    #[error("the RSA key has {bits} bits, at least {LEAST_RSA_BITS} are needed")]
+    #[error("the RSA key has {bits} bits, at least {MIN_RSA_BITS} are needed")]
     WeakKey {
         /// Size of the modulus in bits.
         bits: usize,
@@ -158,12 +158,12 @@ pub trait Signer: Send + Sync {
 
 /// A [`Signer`] backed by an in-memory private key.
 pub struct PrivateKey {
-    key: Key,
+    key: SigningKeyPair,
     algorithm: SignatureAlgorithm,
     spki: Vec<u8>,
 }
 
-enum Key {
+enum SigningKeyPair {
     Rsa(Box<RsaKeyPair>),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
@@ -178,10 +178,10 @@ impl PrivateKey {
     /// RSA key.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self, SignatureError> {
         if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
-            return Self::new(Key::Ed25519(key), SignatureAlgorithm::Ed25519);
+            return Self::new(SigningKeyPair::Ed25519(key), SignatureAlgorithm::Ed25519);
         }
-        Self::ecdsa(|curve| EcdsaKeyPair::from_pkcs8(curve, der))
-            .or_else(|_| Self::rsa(RsaKeyPair::from_pkcs8(der)))
+        Self::from_ecdsa(|curve| EcdsaKeyPair::from_pkcs8(curve, der))
+            .or_else(|_| Self::from_rsa(RsaKeyPair::from_pkcs8(der)))
     }
 
     /// Parses a DER private key in PKCS#8, SEC1 (RFC 5915) or PKCS#1 (RFC 8017 A.1.2) format.
@@ -192,36 +192,39 @@ impl PrivateKey {
     pub fn from_der(der: &[u8]) -> Result<Self, SignatureError> {
         match Self::from_pkcs8(der) {
             Err(SignatureError::PrivateKey) => {}
-            read => return read,
+            result => return result,
         }
-        Self::ecdsa(|curve| EcdsaKeyPair::from_private_key_der(curve, der))
-            .or_else(|_| Self::rsa(RsaKeyPair::from_der(der)))
+        Self::from_ecdsa(|curve| EcdsaKeyPair::from_private_key_der(curve, der))
+            .or_else(|_| Self::from_rsa(RsaKeyPair::from_der(der)))
     }
 
-    fn ecdsa(
-        read: impl Fn(&'static EcdsaSigningAlgorithm) -> Result<EcdsaKeyPair, KeyRejected>,
+    fn from_ecdsa(
+        parse: impl Fn(&'static EcdsaSigningAlgorithm) -> Result<EcdsaKeyPair, KeyRejected>,
     ) -> Result<Self, SignatureError> {
-        if let Ok(key) = read(&ECDSA_P256_SHA256_ASN1_SIGNING) {
-            return Self::new(Key::Ecdsa(key), SignatureAlgorithm::EcdsaSha256);
+        if let Ok(key) = parse(&ECDSA_P256_SHA256_ASN1_SIGNING) {
+            return Self::new(SigningKeyPair::Ecdsa(key), SignatureAlgorithm::EcdsaSha256);
         }
-        let key = read(&ECDSA_P384_SHA384_ASN1_SIGNING).map_err(|_| SignatureError::PrivateKey)?;
-        Self::new(Key::Ecdsa(key), SignatureAlgorithm::EcdsaSha384)
+        let key = parse(&ECDSA_P384_SHA384_ASN1_SIGNING).map_err(|_| SignatureError::PrivateKey)?;
+        Self::new(SigningKeyPair::Ecdsa(key), SignatureAlgorithm::EcdsaSha384)
     }
 
-    fn rsa(key: Result<RsaKeyPair, KeyRejected>) -> Result<Self, SignatureError> {
+    fn from_rsa(key: Result<RsaKeyPair, KeyRejected>) -> Result<Self, SignatureError> {
         let key = key.map_err(|_| SignatureError::PrivateKey)?;
         let bits = key.public_modulus_len() * 8;
-        if bits < LEAST_RSA_BITS {
+        if bits < MIN_RSA_BITS {
             return Err(SignatureError::WeakKey { bits });
         }
-        Self::new(Key::Rsa(Box::new(key)), SignatureAlgorithm::RsaPssSha256)
+        Self::new(
+            SigningKeyPair::Rsa(Box::new(key)),
+            SignatureAlgorithm::RsaPssSha256,
+        )
     }
 
-    fn new(key: Key, algorithm: SignatureAlgorithm) -> Result<Self, SignatureError> {
+    fn new(key: SigningKeyPair, algorithm: SignatureAlgorithm) -> Result<Self, SignatureError> {
         let spki = match &key {
-            Key::Rsa(key) => spki(key.public_key()),
-            Key::Ecdsa(key) => spki(key.public_key()),
-            Key::Ed25519(key) => spki(key.public_key()),
+            SigningKeyPair::Rsa(key) => encode_spki(key.public_key()),
+            SigningKeyPair::Ecdsa(key) => encode_spki(key.public_key()),
+            SigningKeyPair::Ed25519(key) => encode_spki(key.public_key()),
         }?;
         Ok(Self {
             key,
@@ -231,7 +234,7 @@ impl PrivateKey {
     }
 }
 
-fn spki<K: AsDer<PublicKeyX509Der<'static>>>(key: &K) -> Result<Vec<u8>, SignatureError> {
+fn encode_spki<K: AsDer<PublicKeyX509Der<'static>>>(key: &K) -> Result<Vec<u8>, SignatureError> {
     key.as_der()
         .map(|der| der.as_ref().to_vec())
         .map_err(|_| SignatureError::PrivateKey)
@@ -245,26 +248,26 @@ impl Signer for PrivateKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignatureError> {
         let random = SystemRandom::new();
         match &self.key {
-            Key::Rsa(key) => {
+            SigningKeyPair::Rsa(key) => {
                 let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(&RSA_PSS_SHA256, &random, message, &mut signature)
                     .map_err(|_| SignatureError::Signing)?;
                 Ok(signature)
             }
-            Key::Ecdsa(key) => key
+            SigningKeyPair::Ecdsa(key) => key
                 .sign(&random, message)
                 .map(|signature| signature.as_ref().to_vec())
                 .map_err(|_| SignatureError::Signing),
-            Key::Ed25519(key) => Ok(key.sign(message).as_ref().to_vec()),
+            SigningKeyPair::Ed25519(key) => Ok(key.sign(message).as_ref().to_vec()),
         }
     }
 
     fn signature_length(&self) -> usize {
         match (&self.key, self.algorithm) {
-            (Key::Rsa(key), _) => key.public_modulus_len(),
-            (Key::Ed25519(_), _) => 64,
-            (Key::Ecdsa(_), SignatureAlgorithm::EcdsaSha384) => 104,
-            (Key::Ecdsa(_), _) => 72,
+            (SigningKeyPair::Rsa(key), _) => key.public_modulus_len(),
+            (SigningKeyPair::Ed25519(_), _) => 64,
+            (SigningKeyPair::Ecdsa(_), SignatureAlgorithm::EcdsaSha384) => 104,
+            (SigningKeyPair::Ecdsa(_), _) => 72,
         }
     }
 

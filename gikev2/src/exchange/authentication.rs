@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::Secret;
 use crate::crypto::certificate::{
-    self, CertificateError, OwnCertificateError, PeerCertificate, TrustAnchors,
+    self, CertificateError, LocalCertificateError, PeerCertificate, TrustAnchors,
 };
 use crate::crypto::signature::Signer;
 use crate::wire::{
@@ -59,8 +59,8 @@ impl CertificateCredentials {
     ///
     /// # Errors
     /// [`LocalCertificateError`] if the certificate, key or identity has to be changed.
-    pub fn can_prove(&self, identity: &Identification) -> Result<(), OwnCertificateError> {
-        certificate::can_prove(&self.chain, self.signer.public_key_spki(), identity)
+    pub fn check_identity(&self, identity: &Identification) -> Result<(), LocalCertificateError> {
+        certificate::check_local_certificate(&self.chain, self.signer.public_key_spki(), identity)
     }
 
     /// Returns the leaf certificate's subject as an IKE identity.
@@ -68,15 +68,15 @@ impl CertificateCredentials {
     /// # Errors
     /// [`CertificateError`] if the certificate cannot be parsed.
     pub fn distinguished_name(&self) -> Result<Identification, CertificateError> {
-        let own = self.chain.first().ok_or(CertificateError::Missing)?;
-        certificate::subject_der(own).map(|name| Identification::distinguished_name(&name))
+        let leaf = self.chain.first().ok_or(CertificateError::Missing)?;
+        certificate::subject_der(leaf).map(|name| Identification::distinguished_name(&name))
     }
 
     /// Verifies the local chain against the local trust anchors at `unix_time` (seconds).
     ///
     /// # Errors
     /// The [`CertificateError`] with which a peer that trusts the same CAs would reject the chain.
-    pub fn as_seen_by_peers(&self, unix_time: u64) -> Result<(), CertificateError> {
+    pub fn verify_own_chain(&self, unix_time: u64) -> Result<(), CertificateError> {
         let chain: Vec<&[u8]> = self.chain.iter().map(Vec::as_slice).collect();
         self.trust_anchors.verify(&chain, unix_time).map(|_| ())
     }
@@ -85,7 +85,7 @@ impl CertificateCredentials {
     pub(crate) fn certificate_request(&self) -> CertificateRequest {
         CertificateRequest {
             encoding: CertificateEncoding::X509_SIGNATURE,
-            authorities: self.trust_anchors.key_hashes(),
+            ca_hashes: self.trust_anchors.key_hashes(),
         }
     }
 }
@@ -125,7 +125,7 @@ pub enum AuthenticationError {
     IdentityNotAllowed,
     /// The peer does not support the local key's signature hash, or signing failed.
     #[error("cannot create an AUTH signature that this peer can verify")]
-    Own,
+    CannotSign,
 }
 
 /// The exact bytes of the IKE_SA_INIT request and response.
@@ -138,58 +138,62 @@ pub(crate) struct Transcript {
 }
 
 /// The IKE SA state needed to create and verify AUTH payloads.
-pub(crate) struct Proofs<'a> {
+pub(crate) struct AuthContext<'a> {
     pub(crate) schedule: &'a KeySchedule,
     pub(crate) transcript: &'a Transcript,
     /// Message ID of the authenticating exchange.
     pub(crate) message_id: u32,
 }
 
-impl Proofs<'_> {
+impl AuthContext<'_> {
     /// Returns InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3).
     /// `identity` is IDi' or IDr'.
-    fn octets(&self, prover: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
-        let opening = self.schedule.opening();
-        let (message, nonce) = match prover {
-            Role::Initiator => (&self.transcript.request, &opening.responder_nonce),
-            Role::Responder => (&self.transcript.response, &opening.initiator_nonce),
+    fn signed_bytes(&self, sender: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
+        let init_params = self.schedule.init_params();
+        let (message, nonce) = match sender {
+            Role::Initiator => (&self.transcript.request, &init_params.responder_nonce),
+            Role::Responder => (&self.transcript.response, &init_params.initiator_nonce),
         };
-        let mut octets = Zeroizing::new(message.clone());
-        octets.extend_from_slice(nonce);
+        let mut bytes = Zeroizing::new(message.clone());
+        bytes.extend_from_slice(nonce);
         let mac = self
             .schedule
             .prf()
-            .compute(self.schedule.proof_key(prover), &[identity]);
-        octets.extend_from_slice(mac.as_bytes());
-        octets.extend_from_slice(&self.schedule.intermediate_authentication(self.message_id));
-        octets
+            .compute(self.schedule.auth_key(sender), &[identity]);
+        bytes.extend_from_slice(mac.as_bytes());
+        bytes.extend_from_slice(&self.schedule.intermediate_authentication(self.message_id));
+        bytes
     }
 
-    pub(crate) fn mic(&self, prover: Role, identity: &[u8], key: &Secret) -> Secret {
+    pub(crate) fn compute_mic(&self, sender: Role, identity: &[u8], key: &Secret) -> Secret {
         let prf = self.schedule.prf();
         let padded = prf.compute(key.as_bytes(), &[KEY_PAD]);
-        prf.compute(padded.as_bytes(), &[&self.octets(prover, identity)])
+        prf.compute(padded.as_bytes(), &[&self.signed_bytes(sender, identity)])
     }
 
     /// Creates the AUTH payload for pre-shared key authentication.
-    pub(crate) fn prove_shared_key(
+    pub(crate) fn create_shared_key_auth(
         &self,
-        prover: Role,
+        sender: Role,
         identity: &Identification,
         key: &Secret,
     ) -> Authentication {
-        Authentication::SharedKey(self.mic(prover, &identity.body(), key).as_bytes().to_vec())
+        Authentication::SharedKey(
+            self.compute_mic(sender, &identity.body(), key)
+                .as_bytes()
+                .to_vec(),
+        )
     }
 
     /// Verifies the peer's pre-shared key AUTH data in constant time.
     pub(crate) fn verify_shared_key(
         &self,
-        prover: Role,
+        sender: Role,
         (identity, reserved): (&Identification, [u8; 3]),
         key: &Secret,
         mic: &[u8],
     ) -> Result<(), AuthenticationError> {
-        let expected = self.mic(prover, &identity.body_with(reserved), key);
+        let expected = self.compute_mic(sender, &identity.body_with_reserved(reserved), key);
         if !expected.matches(mic) {
             return Err(AuthenticationError::SharedKey);
         }
@@ -198,22 +202,22 @@ impl Proofs<'_> {
 
     /// Creates the CERT and AUTH payloads for certificate authentication. `hashes` lists the
     /// signature hashes that the peer supports.
-    pub(crate) fn prove_certificate(
+    pub(crate) fn create_certificate_auth(
         &self,
-        prover: Role,
+        sender: Role,
         identity: &Identification,
         credentials: &CertificateCredentials,
         hashes: &[HashAlgorithmId],
     ) -> Result<(Vec<Payload>, Authentication), AuthenticationError> {
         let algorithm = credentials.signer.algorithm();
         if !hashes.contains(&algorithm.hash()) {
-            return Err(AuthenticationError::Own);
+            return Err(AuthenticationError::CannotSign);
         }
-        let octets = self.octets(prover, &identity.body());
-        let signature = credentials.signer.sign(&octets);
+        let bytes = self.signed_bytes(sender, &identity.body());
+        let signature = credentials.signer.sign(&bytes);
         let authentication = Authentication::Signature {
             algorithm_identifier: algorithm.algorithm_identifier().to_vec(),
-            signature: signature.map_err(|_| AuthenticationError::Own)?,
+            signature: signature.map_err(|_| AuthenticationError::CannotSign)?,
         };
         let chain = credentials.chain.iter().map(|der| Certificate::x509(der));
         Ok((chain.map(Payload::Certificate).collect(), authentication))
@@ -223,7 +227,7 @@ impl Proofs<'_> {
     /// `identity`, and verifies the AUTH signature.
     pub(crate) fn verify_certificate(
         &self,
-        prover: Role,
+        sender: Role,
         identity: &Identification,
         message: &Payloads,
         anchors: &TrustAnchors,
@@ -243,11 +247,11 @@ impl Proofs<'_> {
             .map(|certificate| certificate.data.as_slice())
             .collect();
         let certificate = anchors.verify(&chain, unix_time)?;
-        certificate.covers(identity)?;
-        let octets = self.octets(prover, &identity.body_with(message.reserved));
+        certificate.verify_identity(identity)?;
+        let bytes = self.signed_bytes(sender, &identity.body_with_reserved(message.reserved));
         certificate
             .public_key()
-            .verify(algorithm_identifier, &octets, signature)
+            .verify(algorithm_identifier, &bytes, signature)
             .map_err(|_| AuthenticationError::Signature)?;
         Ok(certificate)
     }

@@ -13,23 +13,23 @@ use crate::{Entropy, Secret};
 /// Length of a cookie secret in bytes.
 const SECRET_LENGTH: usize = 32;
 
-struct Generation {
+struct CookieSecret {
     version: u8,
     secret: Secret,
 }
 
 /// Generator and verifier of IKE cookies.
-pub(crate) struct CookieJar {
-    current: Generation,
-    previous: Option<Generation>,
+pub(crate) struct CookieGenerator {
+    current: CookieSecret,
+    previous: Option<CookieSecret>,
     lifetime: Duration,
-    rotates: Instant,
+    next_rotation: Instant,
 }
 
-impl CookieJar {
+impl CookieGenerator {
     /// Creates a generator with a random secret that is rotated every `lifetime`.
     pub(crate) fn new(now: Instant, lifetime: Duration, entropy: &mut dyn Entropy) -> Self {
-        let current = Generation {
+        let current = CookieSecret {
             version: 0,
             secret: Secret::random(SECRET_LENGTH, entropy),
         };
@@ -37,33 +37,33 @@ impl CookieJar {
             current,
             previous: None,
             lifetime,
-            rotates: now + lifetime,
+            next_rotation: now + lifetime,
         }
     }
 
     /// Rotates the secret if it has expired. Cheap to call often.
     pub(crate) fn rotate(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if now < self.rotates {
+        if now < self.next_rotation {
             return;
         }
-        let stale = now >= self.rotates + self.lifetime;
+        let stale = now >= self.next_rotation + self.lifetime;
         let version = self.current.version.wrapping_add(1);
-        let fresh = Generation {
+        let fresh = CookieSecret {
             version,
             secret: Secret::random(SECRET_LENGTH, entropy),
         };
         let previous = std::mem::replace(&mut self.current, fresh);
         self.previous = (!stale).then_some(previous);
-        self.rotates = now + self.lifetime;
+        self.next_rotation = now + self.lifetime;
     }
 
     /// Generates the cookie for an initiator.
-    pub(crate) fn bake(&self, nonce: &[u8], remote: SocketAddr, initiator: IkeSpi) -> Vec<u8> {
-        bake(&self.current, nonce, remote, initiator)
+    pub(crate) fn generate(&self, nonce: &[u8], remote: SocketAddr, initiator: IkeSpi) -> Vec<u8> {
+        compute_cookie(&self.current, nonce, remote, initiator)
     }
 
     /// Returns whether `cookie` is valid for this initiator.
-    pub(crate) fn accepts(
+    pub(crate) fn verify(
         &self,
         cookie: &[u8],
         nonce: &[u8],
@@ -75,12 +75,17 @@ impl CookieJar {
             .flatten()
             .filter(|generation| cookie.first() == Some(&generation.version))
             .any(|generation| {
-                Secret::new(bake(generation, nonce, remote, initiator)).matches(cookie)
+                Secret::new(compute_cookie(generation, nonce, remote, initiator)).matches(cookie)
             })
     }
 }
 
-fn bake(generation: &Generation, nonce: &[u8], remote: SocketAddr, initiator: IkeSpi) -> Vec<u8> {
+fn compute_cookie(
+    generation: &CookieSecret,
+    nonce: &[u8],
+    remote: SocketAddr,
+    initiator: IkeSpi,
+) -> Vec<u8> {
     let port = remote.port().to_be_bytes();
     let address = match remote.ip().to_canonical() {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
@@ -97,9 +102,9 @@ fn bake(generation: &Generation, nonce: &[u8], remote: SocketAddr, initiator: Ik
 mod tests {
     use super::*;
 
-    struct Counting(u8);
+    struct CountingEntropy(u8);
 
-    impl Entropy for Counting {
+    impl Entropy for CountingEntropy {
         fn fill(&mut self, out: &mut [u8]) {
             self.0 = self.0.wrapping_add(1);
             out.fill(self.0);
@@ -114,27 +119,27 @@ mod tests {
     }
 
     #[test]
-    fn a_cookie_is_good_only_for_the_same_nonce_address_and_spi() {
-        let jar = CookieJar::new(Instant::now(), LIFETIME, &mut Counting(0));
-        let cookie = jar.bake(&[1; 32], remote(1), INITIATOR);
+    fn cookie_is_bound_to_nonce_address_and_spi() {
+        let cookies = CookieGenerator::new(Instant::now(), LIFETIME, &mut CountingEntropy(0));
+        let cookie = cookies.generate(&[1; 32], remote(1), INITIATOR);
         assert!(cookie.len() <= 64);
-        assert!(jar.accepts(&cookie, &[1; 32], remote(1), INITIATOR));
-        assert!(!jar.accepts(&cookie, &[2; 32], remote(1), INITIATOR));
-        assert!(!jar.accepts(&cookie, &[1; 32], remote(2), INITIATOR));
-        assert!(!jar.accepts(&cookie, &[1; 32], remote(1), IkeSpi([8; 8])));
-        assert!(!jar.accepts(&[], &[1; 32], remote(1), INITIATOR));
-        assert!(!jar.accepts(&cookie[..32], &[1; 32], remote(1), INITIATOR));
+        assert!(cookies.verify(&cookie, &[1; 32], remote(1), INITIATOR));
+        assert!(!cookies.verify(&cookie, &[2; 32], remote(1), INITIATOR));
+        assert!(!cookies.verify(&cookie, &[1; 32], remote(2), INITIATOR));
+        assert!(!cookies.verify(&cookie, &[1; 32], remote(1), IkeSpi([8; 8])));
+        assert!(!cookies.verify(&[], &[1; 32], remote(1), INITIATOR));
+        assert!(!cookies.verify(&cookie[..32], &[1; 32], remote(1), INITIATOR));
     }
 
     #[test]
-    fn a_cookie_outlives_one_rotation_and_not_two() {
-        let mut entropy = Counting(0);
+    fn cookie_expires_after_two_rotations() {
+        let mut entropy = CountingEntropy(0);
         let start = Instant::now();
-        let mut jar = CookieJar::new(start, LIFETIME, &mut entropy);
-        let cookie = jar.bake(&[1; 32], remote(1), INITIATOR);
-        jar.rotate(start + LIFETIME, &mut entropy);
-        assert!(jar.accepts(&cookie, &[1; 32], remote(1), INITIATOR));
-        jar.rotate(start + LIFETIME * 2, &mut entropy);
-        assert!(!jar.accepts(&cookie, &[1; 32], remote(1), INITIATOR));
+        let mut cookies = CookieGenerator::new(start, LIFETIME, &mut entropy);
+        let cookie = cookies.generate(&[1; 32], remote(1), INITIATOR);
+        cookies.rotate(start + LIFETIME, &mut entropy);
+        assert!(cookies.verify(&cookie, &[1; 32], remote(1), INITIATOR));
+        cookies.rotate(start + LIFETIME * 2, &mut entropy);
+        assert!(!cookies.verify(&cookie, &[1; 32], remote(1), INITIATOR));
     }
 }

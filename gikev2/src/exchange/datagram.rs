@@ -15,7 +15,7 @@ fn carries_marker(local: SocketAddr, remote: SocketAddr) -> bool {
 }
 
 /// Prepends the non-ESP marker to `message` if either port is 4500.
-pub fn with_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Vec<u8> {
+pub fn add_non_esp_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Vec<u8> {
     if !carries_marker(local, remote) {
         return message;
     }
@@ -27,7 +27,11 @@ pub fn with_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> V
 
 /// Returns the IKE message in a datagram, or `None` for ESP, keepalives and short datagrams on
 /// port 4500.
-pub fn without_marker(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> Option<&[u8]> {
+pub fn strip_non_esp_marker(
+    local: SocketAddr,
+    remote: SocketAddr,
+    datagram: &[u8],
+) -> Option<&[u8]> {
     if !carries_marker(local, remote) {
         return Some(datagram);
     }
@@ -42,34 +46,38 @@ pub fn without_marker(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) ->
 
 /// The addresses and framing of a request, used to send the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
+pub struct ReplyPath {
     /// The local address and port.
     pub local: SocketAddr,
     /// The peer's address and port.
     pub remote: SocketAddr,
     /// Whether the request had the non-ESP marker. This cannot be inferred from the ports, because
     /// a NAT may map any peer's source port to 4500.
-    marked: bool,
+    has_marker: bool,
 }
 
-impl Arrival {
+impl ReplyPath {
     /// Returns a datagram's reply path and IKE message, or `None` if [`strip_non_esp_marker`] finds
     /// no IKE message.
-    pub fn of(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> Option<(Self, &[u8])> {
-        let message = without_marker(local, remote, datagram)?;
-        let arrival = Self {
+    pub fn from_datagram(
+        local: SocketAddr,
+        remote: SocketAddr,
+        datagram: &[u8],
+    ) -> Option<(Self, &[u8])> {
+        let message = strip_non_esp_marker(local, remote, datagram)?;
+        let reply_path = Self {
             local,
             remote,
-            marked: message.len() != datagram.len(),
+            has_marker: message.len() != datagram.len(),
         };
-        Some((arrival, message))
+        Some((reply_path, message))
     }
 
     /// Builds the datagram that sends `message` to the peer, with the same framing as the request.
-    pub fn answer(self, message: Vec<u8>) -> Transmit {
+    pub fn reply(self, message: Vec<u8>) -> Transmit {
         let Self { local, remote, .. } = self;
-        let payload = if self.marked {
-            with_marker(local, remote, message)
+        let payload = if self.has_marker {
+            add_non_esp_marker(local, remote, message)
         } else {
             message
         };
@@ -92,23 +100,23 @@ mod tests {
     #[test]
     fn only_port_4500_carries_the_marker() {
         assert_eq!(
-            with_marker(address(848), address(848), vec![1, 2]),
+            add_non_esp_marker(address(848), address(848), vec![1, 2]),
             vec![1, 2]
         );
         assert_eq!(
-            with_marker(address(4500), address(31_000), vec![1]),
+            add_non_esp_marker(address(4500), address(31_000), vec![1]),
             vec![0, 0, 0, 0, 1]
         );
         assert_eq!(
-            with_marker(address(31_000), address(4500), vec![1]),
+            add_non_esp_marker(address(31_000), address(4500), vec![1]),
             vec![0, 0, 0, 0, 1]
         );
         assert_eq!(
-            without_marker(address(848), address(848), &[1, 2]),
+            strip_non_esp_marker(address(848), address(848), &[1, 2]),
             Some(&[1u8, 2][..])
         );
         assert_eq!(
-            without_marker(address(4500), address(9), &[0, 0, 0, 0, 1]),
+            strip_non_esp_marker(address(4500), address(9), &[0, 0, 0, 0, 1]),
             Some(&[1u8][..])
         );
     }
@@ -116,11 +124,11 @@ mod tests {
     #[test]
     fn esp_and_keep_alives_are_not_ike() {
         let (local, remote) = (address(4500), address(31_000));
-        assert_eq!(without_marker(local, remote, &[0xff]), None);
+        assert_eq!(strip_non_esp_marker(local, remote, &[0xff]), None);
         assert_eq!(
-            without_marker(local, remote, &[0xc0, 0xff, 0xee, 1, 0, 0]),
+            strip_non_esp_marker(local, remote, &[0xc0, 0xff, 0xee, 1, 0, 0]),
             None
         );
-        assert_eq!(without_marker(local, remote, &[]), None);
+        assert_eq!(strip_non_esp_marker(local, remote, &[]), None);
     }
 }

@@ -96,7 +96,7 @@ pub struct Deletes {
 
 /// Merges the Delete payloads and also returns the SPIs of deleted Rekey SAs. Ignores a Delete for
 /// the IKE SA.
-pub(crate) fn read_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
+pub(crate) fn collect_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
     let mut deletes = Deletes::default();
     let mut rekey_sas = Vec::new();
     for delete in payloads {
@@ -130,7 +130,7 @@ pub(crate) fn read_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
 }
 /// The reason a registration is rejected. The member receives no further detail (RFC 9838 §4.7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RegistrationRejection {
     /// The group does not exist on this key server.
     InvalidGroupId,
     /// The member's identity is not authorized to join the group.
@@ -142,7 +142,7 @@ pub enum Refusal {
     NoProposalChosen,
 }
 
-impl Refusal {
+impl RegistrationRejection {
     /// Returns the error notification type for this rejection.
     pub fn notify_type(self) -> NotifyType {
         match self {

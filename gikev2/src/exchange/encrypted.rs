@@ -7,9 +7,9 @@ use crate::crypto::aead::{AeadKey, OpenError};
 use crate::wire::encrypted::{
     ENCRYPTED_OVERHEAD, EncryptedPayload, INTEGRITY_CHECK_LENGTH, IV_LENGTH,
 };
-use crate::wire::fragment::{EncryptedFragment, FragmentNumber, NUMBERS_LENGTH};
+use crate::wire::fragment::{EncryptedFragment, FRAGMENT_NUMBERS_LENGTH, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
-use crate::wire::payload::{Chain, PAYLOAD_HEADER_LENGTH};
+use crate::wire::payload::{PAYLOAD_HEADER_LENGTH, PayloadChain};
 use crate::wire::writer::length_u16;
 use crate::wire::{Header, PayloadType, WriteError};
 
@@ -18,10 +18,10 @@ impl EncryptedPayload<'_> {
     ///
     /// # Errors
     /// [`OpenError`], in which case the message must be dropped silently.
-    pub fn open(&self, key: &AeadKey) -> Result<Chain, OpenError> {
-        Ok(Chain {
+    pub fn open(&self, key: &AeadKey) -> Result<PayloadChain, OpenError> {
+        Ok(PayloadChain {
             first: self.first_inner,
-            octets: open_padded(key, self.associated_data, self.body)?,
+            bytes: open_padded(key, self.associated_data, self.body)?,
         })
     }
 }
@@ -43,14 +43,14 @@ pub(crate) fn open_padded(
     body: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
     let (iv, sealed) = body.split_first_chunk::<IV_LENGTH>().ok_or(OpenError)?;
-    let mut octets = key.open(*iv, associated_data, sealed)?;
-    let pad_length = usize::from(*octets.last().ok_or(OpenError)?);
-    let chain_length = octets
+    let mut bytes = key.open(*iv, associated_data, sealed)?;
+    let pad_length = usize::from(*bytes.last().ok_or(OpenError)?);
+    let chain_length = bytes
         .len()
         .checked_sub(pad_length.saturating_add(1))
         .ok_or(OpenError)?;
-    octets.truncate(chain_length);
-    Ok(octets)
+    bytes.truncate(chain_length);
+    Ok(bytes)
 }
 
 /// Builds a message from `header` and an SK payload that encrypts `chain`. Sets the header's Next
@@ -64,11 +64,11 @@ pub fn seal(
     header: &Header,
     key: &AeadKey,
     iv: [u8; IV_LENGTH],
-    chain: &Chain,
+    chain: &PayloadChain,
 ) -> Result<Vec<u8>, WriteError> {
-    let length = chain.octets.len().saturating_add(ENCRYPTED_OVERHEAD);
-    let mut message = headers(header, PayloadType::ENCRYPTED, [chain.first.0, 0], length)?;
-    seal_padded(&mut message, key, iv, &chain.octets)?;
+    let length = chain.bytes.len().saturating_add(ENCRYPTED_OVERHEAD);
+    let mut message = encode_headers(header, PayloadType::ENCRYPTED, [chain.first.0, 0], length)?;
+    seal_padded(&mut message, key, iv, &chain.bytes)?;
     Ok(message)
 }
 
@@ -98,9 +98,9 @@ pub fn seal_fragment(
     };
     let length = part
         .len()
-        .saturating_add(ENCRYPTED_OVERHEAD + NUMBERS_LENGTH);
+        .saturating_add(ENCRYPTED_OVERHEAD + FRAGMENT_NUMBERS_LENGTH);
     let head = [first_inner.0, 0];
-    let mut message = headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
+    let mut message = encode_headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
     message.extend_from_slice(&position.number.to_be_bytes());
     message.extend_from_slice(&position.total.to_be_bytes());
     seal_padded(&mut message, key, iv, part)?;
@@ -109,7 +109,7 @@ pub fn seal_fragment(
 
 /// Encodes the IKE header and the generic header of an SK or SKF payload of `length` bytes. `head`
 /// holds the payload's Next Payload and flags bytes.
-fn headers(
+fn encode_headers(
     header: &Header,
     next_payload: PayloadType,
     head: [u8; 2],
@@ -159,13 +159,13 @@ pub(crate) fn seal_padded(
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.
-pub fn authenticated_octets(
+pub fn authenticated_bytes(
     header: &Header,
     flags: u8,
-    chain: &Chain,
+    chain: &PayloadChain,
 ) -> Result<Zeroizing<Vec<u8>>, WriteError> {
-    let length = chain.octets.len().saturating_add(PAYLOAD_HEADER_LENGTH);
+    let length = chain.bytes.len().saturating_add(PAYLOAD_HEADER_LENGTH);
     let head = [chain.first.0, flags];
-    let headers = headers(header, PayloadType::ENCRYPTED, head, length)?;
-    Ok(Zeroizing::new([&headers[..], &chain.octets].concat()))
+    let headers = encode_headers(header, PayloadType::ENCRYPTED, head, length)?;
+    Ok(Zeroizing::new([&headers[..], &chain.bytes].concat()))
 }

@@ -49,7 +49,7 @@ impl IdentityPattern {
 mod tests {
     use super::*;
 
-    fn name(text: &str) -> Identification {
+    fn fqdn(text: &str) -> Identification {
         Identification {
             id_type: IdType::FQDN,
             data: text.as_bytes().to_vec(),
@@ -57,21 +57,21 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_for_whole_labels_only() {
+    fn wildcard_matches_whole_labels_only() {
         let pattern = IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn");
-        assert!(pattern.matches(&name("ks-0.keyserver.getvpn")));
-        assert!(pattern.matches(&name("KS-0.KeyServer.getvpn")));
-        assert!(pattern.matches(&name("a.b.keyserver.getvpn")));
-        assert!(!pattern.matches(&name("keyserver.getvpn")));
-        assert!(!pattern.matches(&name(".keyserver.getvpn")));
-        assert!(!pattern.matches(&name("evilkeyserver.getvpn")));
-        assert!(!pattern.matches(&name("ks-0.keyserver.getvpn.example")));
+        assert!(pattern.matches(&fqdn("ks-0.keyserver.getvpn")));
+        assert!(pattern.matches(&fqdn("KS-0.KeyServer.getvpn")));
+        assert!(pattern.matches(&fqdn("a.b.keyserver.getvpn")));
+        assert!(!pattern.matches(&fqdn("keyserver.getvpn")));
+        assert!(!pattern.matches(&fqdn(".keyserver.getvpn")));
+        assert!(!pattern.matches(&fqdn("evilkeyserver.getvpn")));
+        assert!(!pattern.matches(&fqdn("ks-0.keyserver.getvpn.example")));
     }
 
     #[test]
     fn a_bare_star_is_not_a_wildcard_and_types_must_agree() {
-        assert!(!IdentityPattern::new(IdType::FQDN, "*").matches(&name("anything")));
-        assert!(!IdentityPattern::new(IdType::FQDN, "*.").matches(&name("anything.")));
-        assert!(!IdentityPattern::new(IdType::KEY_ID, "ks-0").matches(&name("ks-0")));
+        assert!(!IdentityPattern::new(IdType::FQDN, "*").matches(&fqdn("anything")));
+        assert!(!IdentityPattern::new(IdType::FQDN, "*.").matches(&fqdn("anything.")));
+        assert!(!IdentityPattern::new(IdType::KEY_ID, "ks-0").matches(&fqdn("ks-0")));
     }
 }

@@ -13,24 +13,24 @@ use crate::wire::{
     RekeyKeyBag, RekeySaPolicy, RekeySpi, Spi, WrappedKey,
 };
 
-use super::policy::{Mismatch, data_cipher, rekey_cipher};
+use super::policy::{KeyPolicyMismatch, data_cipher, rekey_cipher};
 
 /// Splits keying material into the keys of a Rekey SA. Fails if the length is wrong.
-pub(crate) fn rekey_keys(
+pub(crate) fn split_rekey_sa_keys(
     policy: &RekeySaPolicy,
     material: &Secret,
-) -> Result<RekeySaKeys, Mismatch> {
+) -> Result<RekeySaKeys, KeyPolicyMismatch> {
     let cipher = rekey_cipher(policy)?;
     RekeySaKeys::new(cipher, material)
         .map_err(|_| "the Rekey SA's keying material has the wrong length")
 }
 
 /// Unwraps the key of every data SA. Key bags and policies must match one to one.
-pub(crate) fn data_keys(
+pub(crate) fn unwrap_data_keys(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
     default_key: &Secret,
-) -> Result<Vec<(Spi, Secret)>, Mismatch> {
+) -> Result<Vec<(Spi, Secret)>, KeyPolicyMismatch> {
     let mut seen = BTreeSet::new();
     let mut keys = Vec::new();
     for bag in download.data() {
@@ -58,7 +58,7 @@ pub(crate) fn data_keys(
 }
 
 /// Wraps `key` with the default key wrap key.
-pub(crate) fn wrapped(
+pub(crate) fn wrap_with_default_key(
     default_key: &Secret,
     key_id: u32,
     key: &Secret,
@@ -72,7 +72,7 @@ pub(crate) fn wrapped(
 
 /// Builds a KD payload from the Rekey SA's SA_KEYs, the ESP keys and the Member Key Bag. ESP keys
 /// are wrapped with the default key. An empty Member Key Bag is omitted.
-pub(crate) fn key_download<'a>(
+pub(crate) fn build_key_download<'a>(
     default_key: &Secret,
     rekey: Option<(RekeySpi, Vec<WrappedKey>)>,
     data: impl Iterator<Item = (Spi, &'a Secret)>,
@@ -90,7 +90,7 @@ pub(crate) fn key_download<'a>(
         bags.push(KeyBag::Data(DataKeyBag {
             protocol: ProtocolId::ESP,
             spi,
-            sa_key: wrapped(default_key, 0, key)?,
+            sa_key: wrap_with_default_key(default_key, 0, key)?,
             unknown: Vec::new(),
         }));
     }
@@ -109,9 +109,9 @@ mod tests {
     };
 
     #[test]
-    fn a_data_sas_key_is_wrapped_with_the_default_key() {
+    fn data_sa_key_must_be_wrapped_with_default_key() {
         let default_key = Secret::new(vec![1; 32]);
-        let any = TrafficSelector::addresses(AddressRange::ANY_V4);
+        let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
         let transforms = vec![
             Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
             Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -138,8 +138,8 @@ mod tests {
                 unknown: Vec::new(),
             })],
         };
-        assert!(data_keys(&gsa, &download(0), &default_key).is_ok());
-        let other = data_keys(&gsa, &download(7), &default_key);
+        assert!(unwrap_data_keys(&gsa, &download(0), &default_key).is_ok());
+        let other = unwrap_data_keys(&gsa, &download(7), &default_key);
         assert_eq!(
             other.err(),
             Some("a data SA's key is not wrapped with the default key")

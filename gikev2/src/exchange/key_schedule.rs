@@ -9,19 +9,19 @@ use std::time::Instant;
 use crate::Secret;
 use crate::crypto::aead::{AeadAlgorithm, AeadKey, IV_LENGTH};
 use crate::crypto::prf::Prf;
-use crate::exchange::encrypted::authenticated_octets;
+use crate::exchange::encrypted::authenticated_bytes;
 use crate::keys::ike_sa::{DerivationError, IkeSaKeys, KeySeed};
-use crate::wire::payload::Chain;
+use crate::wire::payload::PayloadChain;
 use crate::wire::private::{ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH};
 use crate::wire::{Header, IkeSpi, Message, WriteError};
 
 pub(crate) use super::Role;
 use super::proposal::Suite;
-use super::protect::{self, Opened};
+use super::protect::{self, OpenOutcome};
 use super::reassembly::Reassembly;
 
 /// The SPIs and nonces exchanged in IKE_SA_INIT. They are fixed for the lifetime of the IKE SA.
-pub(crate) struct Opening {
+pub(crate) struct SaInitParams {
     pub(crate) initiator_spi: IkeSpi,
     pub(crate) responder_spi: IkeSpi,
     /// Ni, without payload header.
@@ -30,7 +30,7 @@ pub(crate) struct Opening {
     pub(crate) responder_nonce: Vec<u8>,
 }
 
-impl Opening {
+impl SaInitParams {
     fn seed(&self) -> KeySeed<'_> {
         KeySeed {
             initiator_spi: &self.initiator_spi.0,
@@ -45,12 +45,12 @@ impl Opening {
 pub(crate) struct KeySchedule {
     role: Role,
     suite: Suite,
-    opening: Opening,
+    init_params: SaInitParams,
     prf: Prf,
     keys: IkeSaKeys,
     next_iv: u64,
     /// The running IntAuth value of each side's IKE_INTERMEDIATE messages, indexed by [`Role`].
-    folds: [Option<Secret>; 2],
+    int_auth: [Option<Secret>; 2],
 }
 
 impl KeySchedule {
@@ -58,27 +58,27 @@ impl KeySchedule {
     pub(crate) fn new(
         role: Role,
         suite: Suite,
-        opening: Opening,
+        init_params: SaInitParams,
         shared: &Secret,
     ) -> Result<Self, DerivationError> {
         let prf = Prf::from_id(suite.prf).ok_or(DerivationError)?;
         let aead =
             AeadAlgorithm::from_id(suite.encryption, suite.key_bits).ok_or(DerivationError)?;
-        let keys = IkeSaKeys::initial(prf, aead, &opening.seed(), shared)?;
+        let keys = IkeSaKeys::derive_initial(prf, aead, &init_params.seed(), shared)?;
         Ok(Self {
             role,
             suite,
-            opening,
+            init_params,
             prf,
             keys,
             next_iv: 1,
-            folds: [None, None],
+            int_auth: [None, None],
         })
     }
 
     /// Rederives all keys with the shared secret of an additional key exchange.
-    pub(crate) fn mix(&mut self, shared: &Secret) -> Result<(), DerivationError> {
-        self.keys = self.keys.mixed(&self.opening.seed(), shared)?;
+    pub(crate) fn update_keys(&mut self, shared: &Secret) -> Result<(), DerivationError> {
+        self.keys = self.keys.derive_next(&self.init_params.seed(), shared)?;
         Ok(())
     }
 
@@ -86,8 +86,8 @@ impl KeySchedule {
         self.suite
     }
 
-    pub(crate) fn opening(&self) -> &Opening {
-        &self.opening
+    pub(crate) fn init_params(&self) -> &SaInitParams {
+        &self.init_params
     }
 
     pub(crate) fn prf(&self) -> Prf {
@@ -98,10 +98,10 @@ impl KeySchedule {
     pub(crate) fn seal(
         &mut self,
         header: &Header,
-        chain: &Chain,
+        chain: &PayloadChain,
         fragment_size: Option<usize>,
     ) -> Result<Vec<Vec<u8>>, WriteError> {
-        let (key, iv) = self.sealing();
+        let (key, iv) = self.sealing_key_and_ivs();
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
@@ -110,21 +110,21 @@ impl KeySchedule {
     /// Returns an empty list if the result would exceed the fragment limit or have no more
     /// fragments than `datagrams`. A receiver only accepts a refragmented message if Total
     /// Fragments has increased (RFC 7383 §2.6).
-    pub(crate) fn seal_small(
+    pub(crate) fn seal_small_fragments(
         &mut self,
         header: &Header,
-        chain: &Chain,
+        chain: &PayloadChain,
         datagrams: &[Vec<u8>],
     ) -> Vec<Vec<u8>> {
-        let (key, iv) = self.sealing();
-        protect::seal_small(header, key, iv, chain)
+        let (key, iv) = self.sealing_key_and_ivs();
+        protect::seal_small_fragments(header, key, iv, chain)
             .ok()
             .filter(|small| small.len() > datagrams.len())
             .unwrap_or_default()
     }
 
     /// Returns the outbound key and a generator of unused IVs for it.
-    fn sealing(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
+    fn sealing_key_and_ivs(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
         let key = match self.role {
             Role::Initiator => &self.keys.initiator_encryption,
             Role::Responder => &self.keys.responder_encryption,
@@ -144,13 +144,13 @@ impl KeySchedule {
         now: Instant,
         message: &Message<'_>,
         reassembly: &mut Reassembly,
-    ) -> Opened {
+    ) -> OpenOutcome {
         protect::open(now, message, self.peer_key(), reassembly)
     }
 
     /// Returns whether a datagram from the peer has a valid ICV.
-    pub(crate) fn verifies(&self, message: &Message<'_>) -> bool {
-        protect::verifies(message, self.peer_key())
+    pub(crate) fn has_valid_icv(&self, message: &Message<'_>) -> bool {
+        protect::has_valid_icv(message, self.peer_key())
     }
 
     fn peer_key(&self) -> &AeadKey {
@@ -163,39 +163,39 @@ impl KeySchedule {
     /// Exports the current SK_d, SK_ei and SK_er for a packet dissector. The encryption keys
     /// include their salts. Only available in debug builds.
     #[cfg(debug_assertions)]
-    pub(crate) fn dissection(&self) -> [Secret; 3] {
-        self.keys.dissection()
+    pub(crate) fn export_keys(&self) -> [Secret; 3] {
+        self.keys.export_keys()
     }
 
     /// Returns SK_pi or SK_pr, the key used to compute the sender's AUTH payload.
-    pub(crate) fn proof_key(&self, prover: Role) -> &[u8] {
-        match prover {
-            Role::Initiator => self.keys.initiator_proof.as_bytes(),
-            Role::Responder => self.keys.responder_proof.as_bytes(),
+    pub(crate) fn auth_key(&self, sender: Role) -> &[u8] {
+        match sender {
+            Role::Initiator => self.keys.initiator_auth.as_bytes(),
+            Role::Responder => self.keys.responder_auth.as_bytes(),
         }
     }
 
     /// Adds an IKE_INTERMEDIATE message from `sender` to IntAuth. Call this before
     /// [`Self::update_keys`], because IntAuth uses the keys from before the exchange.
-    pub(crate) fn fold(
+    pub(crate) fn update_int_auth(
         &mut self,
         sender: Role,
         header: &Header,
         flags: u8,
-        chain: &Chain,
+        chain: &PayloadChain,
     ) -> Result<(), WriteError> {
-        let octets = authenticated_octets(header, flags, chain)?;
-        let key = self.proof_key(sender);
-        let previous = self.folds[sender as usize].as_ref();
+        let bytes = authenticated_bytes(header, flags, chain)?;
+        let key = self.auth_key(sender);
+        let previous = self.int_auth[sender as usize].as_ref();
         let previous = previous.map_or(&[][..], Secret::as_bytes);
-        self.folds[sender as usize] = Some(self.prf.compute(key, &[previous, &octets]));
+        self.int_auth[sender as usize] = Some(self.prf.compute(key, &[previous, &bytes]));
         Ok(())
     }
 
     /// Returns IntAuth (RFC 9242 §3.3), which is empty if there was no IKE_INTERMEDIATE exchange.
     /// `message_id` is the ID of the first GSA_AUTH or IKE_AUTH request.
     pub(crate) fn intermediate_authentication(&self, message_id: u32) -> Vec<u8> {
-        let [Some(initiator), Some(responder)] = &self.folds else {
+        let [Some(initiator), Some(responder)] = &self.int_auth else {
             return Vec::new();
         };
         let message_id = message_id.to_be_bytes();
@@ -210,6 +210,6 @@ impl KeySchedule {
     /// Derives the key that authenticates this registration's rekey acknowledgements.
     pub(crate) fn acknowledgement_key(&self) -> Result<Secret, DerivationError> {
         self.keys
-            .from_derivation_key(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)
+            .derive_from_sk_d(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)
     }
 }

@@ -5,14 +5,14 @@ use test_support::constant_entropy;
 
 use crate::Secret;
 use crate::crypto::key_exchange;
-use crate::wire::payload::Chain;
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
     Authentication, EncryptionId, ExchangeType, Flags, Header, Identification, IkeSpi, KeyExchange,
     KeyExchangeMethod, Notify, Payload, PayloadType, PrfId,
 };
 
-use super::authentication::{AuthenticationError, Proofs, Transcript};
-use super::key_schedule::{KeySchedule, Opening, Role};
+use super::authentication::{AuthContext, AuthenticationError, Transcript};
+use super::key_schedule::{KeySchedule, Role, SaInitParams};
 use super::proposal::Suite;
 
 const REQUEST: &str = "010203040506070800000000000000002120220800000000000000b022000030\
@@ -36,13 +36,13 @@ const GSA_AUTH_REQUEST: &str = "010203040506070811121314151617182e20270800000001
     8ac3e01c7dd0f421c72a0a6aefed11d3e07d854af54b4c931964062f0a203dd0\
     c594c01d502a20a112f1e0";
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("hex")
 }
 
 fn schedule(role: Role) -> KeySchedule {
     let initiator_public =
-        octets("7b4e909bbe7ffe44c465a220037d608ee35897d31ef972f07f74892cb0f73f13");
+        decode_hex("7b4e909bbe7ffe44c465a220037d608ee35897d31ef972f07f74892cb0f73f13");
     // Every byte of the reference responder's private X25519 value is 0x22.
     let (_, shared) = key_exchange::respond(
         KeyExchangeMethod::CURVE25519,
@@ -55,16 +55,16 @@ fn schedule(role: Role) -> KeySchedule {
         key_bits: Some(256),
         prf: PrfId::HMAC_SHA2_256,
         method: KeyExchangeMethod::CURVE25519,
-        additional: None,
+        additional_method: None,
         key_wrap: true,
     };
-    let opening = Opening {
+    let init_params = SaInitParams {
         initiator_spi: IkeSpi([1, 2, 3, 4, 5, 6, 7, 8]),
         responder_spi: IkeSpi([0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17, 0x18]),
         initiator_nonce: (0xa0..=0xbf).collect(),
         responder_nonce: (0xc0..=0xdf).collect(),
     };
-    KeySchedule::new(role, suite, opening, &shared).expect("supported algorithms")
+    KeySchedule::new(role, suite, init_params, &shared).expect("supported algorithms")
 }
 
 fn pre_shared_key() -> Secret {
@@ -72,13 +72,13 @@ fn pre_shared_key() -> Secret {
 }
 
 #[test]
-fn proofs_with_a_pre_shared_key_are_the_reference_values() {
+fn psk_auth_matches_test_vector() {
     let schedule = schedule(Role::Responder);
     let transcript = Transcript {
-        request: octets(REQUEST),
-        response: octets(RESPONSE),
+        request: decode_hex(REQUEST),
+        response: decode_hex(RESPONSE),
     };
-    let proofs = Proofs {
+    let auth_context = AuthContext {
         schedule: &schedule,
         transcript: &transcript,
         message_id: 1,
@@ -88,13 +88,13 @@ fn proofs_with_a_pre_shared_key_are_the_reference_values() {
         Identification::fqdn("gcks.example.org"),
     );
     let key = pre_shared_key();
-    let proof = proofs.prove_shared_key(Role::Initiator, &member, &key);
-    assert_eq!(proof, Authentication::SharedKey(octets(AUTH_INITIATOR)));
-    let proof = proofs.prove_shared_key(Role::Responder, &server, &key);
-    assert_eq!(proof, Authentication::SharedKey(octets(AUTH_RESPONDER)));
+    let auth = auth_context.create_shared_key_auth(Role::Initiator, &member, &key);
+    assert_eq!(auth, Authentication::SharedKey(decode_hex(AUTH_INITIATOR)));
+    let auth = auth_context.create_shared_key_auth(Role::Responder, &server, &key);
+    assert_eq!(auth, Authentication::SharedKey(decode_hex(AUTH_RESPONDER)));
 
-    let verify = |prover, identity, mic: &str| {
-        proofs.verify_shared_key(prover, (identity, [0; 3]), &key, &octets(mic))
+    let verify = |sender, identity, mic: &str| {
+        auth_context.verify_shared_key(sender, (identity, [0; 3]), &key, &decode_hex(mic))
     };
     assert_eq!(verify(Role::Initiator, &member, AUTH_INITIATOR), Ok(()));
     assert_eq!(verify(Role::Responder, &server, AUTH_RESPONDER), Ok(()));
@@ -105,34 +105,34 @@ fn proofs_with_a_pre_shared_key_are_the_reference_values() {
 }
 
 #[test]
-fn a_sealed_request_is_the_reference_datagram() {
+fn sealed_request_matches_test_vector() {
     let mut schedule = schedule(Role::Initiator);
-    let chain = Chain::write(&[
+    let chain = PayloadChain::write(&[
         Payload::IdentificationInitiator(Identification::fqdn("gm1.example.org")),
         Payload::IdentificationResponder(Identification::fqdn("gcks.example.org")),
-        Payload::Authentication(Authentication::SharedKey(octets(AUTH_INITIATOR))),
+        Payload::Authentication(Authentication::SharedKey(decode_hex(AUTH_INITIATOR))),
         Payload::GroupIdentification(Identification::key_id(b"group-1")),
         Payload::Notify(Notify::group_sender(1)),
     ])
     .expect("a chain");
     let header = Header {
-        initiator_spi: schedule.opening().initiator_spi,
-        responder_spi: schedule.opening().responder_spi,
+        initiator_spi: schedule.init_params().initiator_spi,
+        responder_spi: schedule.init_params().responder_spi,
         next_payload: PayloadType::NONE,
         exchange: ExchangeType::GSA_AUTH,
         flags: Flags::new(true, false),
         message_id: 1,
     };
     let datagrams = schedule.seal(&header, &chain, None).expect("a message");
-    assert_eq!(datagrams, vec![octets(GSA_AUTH_REQUEST)]);
+    assert_eq!(datagrams, vec![decode_hex(GSA_AUTH_REQUEST)]);
     let again = schedule.seal(&header, &chain, None).expect("a message");
     assert_ne!(again, datagrams, "no IV is used twice");
 }
 
 #[test]
-fn the_default_key_wrap_key_is_the_reference_value() {
+fn default_key_wrap_key_matches_test_vector() {
     let key = schedule(Role::Responder).key_wrap_key().expect("derivable");
-    assert!(key.matches(&octets(
+    assert!(key.matches(&decode_hex(
         "e7f24f3d5f40cdf0fd58326e692238dbd2ef94a023dbaa8bed776b0cb7e51fbb"
     )));
 }
@@ -140,14 +140,14 @@ fn the_default_key_wrap_key_is_the_reference_value() {
 /// Checks IntAuth over two exchanges. The expected values were computed with Python's hmac module
 /// from the header bytes and the test vector's SK_pi and SK_pr.
 #[test]
-fn intermediate_exchanges_are_folded_as_in_the_independent_computation() {
+fn int_auth_matches_test_vector() {
     const FIRST: &str = "39cee7dcf3de45314c790b142f03f873425e3f4b5de32c74678eb2a02fcd2666\
         71c24f108a931ecaf71fc0c050a10f1d5f6420858232b17058367b38135dd9b100000002";
     const SECOND: &str = "6d309638ae52b093b6309e4c5a412eb3ae79352207d2dbe6c24ee8f5234952dc\
         aa3a94567f8d49a91706ee26ff6c166c9cfbf765527aa5c6f8265100fd0d987400000003";
     let mut schedule = schedule(Role::Responder);
     assert!(schedule.intermediate_authentication(1).is_empty());
-    let mut fold = |sender: Role, message_id: u32, payloads: &[Payload]| {
+    let mut add_message = |sender: Role, message_id: u32, payloads: &[Payload]| {
         let header = Header {
             initiator_spi: IkeSpi([1, 2, 3, 4, 5, 6, 7, 8]),
             responder_spi: IkeSpi([0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17, 0x18]),
@@ -156,8 +156,10 @@ fn intermediate_exchanges_are_folded_as_in_the_independent_computation() {
             flags: Flags::new(sender == Role::Initiator, sender == Role::Responder),
             message_id,
         };
-        let chain = Chain::write(payloads).expect("a chain");
-        schedule.fold(sender, &header, 0, &chain).expect("short");
+        let chain = PayloadChain::write(payloads).expect("a chain");
+        schedule
+            .update_int_auth(sender, &header, 0, &chain)
+            .expect("short");
         schedule.intermediate_authentication(message_id + 1)
     };
     let ke = |data: &[u8]| {
@@ -166,11 +168,11 @@ fn intermediate_exchanges_are_folded_as_in_the_independent_computation() {
             data: data.to_vec(),
         })]
     };
-    fold(Role::Initiator, 1, &ke(&[0xde, 0xad, 0xbe, 0xef]));
+    add_message(Role::Initiator, 1, &ke(&[0xde, 0xad, 0xbe, 0xef]));
     assert_eq!(
-        fold(Role::Responder, 1, &ke(&[0xca, 0xfe, 0xba, 0xbe])),
-        octets(FIRST)
+        add_message(Role::Responder, 1, &ke(&[0xca, 0xfe, 0xba, 0xbe])),
+        decode_hex(FIRST)
     );
-    fold(Role::Initiator, 2, &[]);
-    assert_eq!(fold(Role::Responder, 2, &[]), octets(SECOND));
+    add_message(Role::Initiator, 2, &[]);
+    assert_eq!(add_message(Role::Responder, 2, &[]), decode_hex(SECOND));
 }

@@ -5,11 +5,11 @@
 
 /// The position of a request's Message ID relative to the receive window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Position {
+pub(crate) enum WindowPosition {
     /// The next request in order.
     Next,
     /// A retransmission of the last request, whose response has been sent or is pending.
-    Repeated,
+    Retransmitted,
     /// The Message ID is too old or too far ahead.
     Outside,
 }
@@ -27,13 +27,13 @@ impl ReceiveWindow {
     }
 
     /// Returns the position of `message_id` relative to the window.
-    pub(crate) fn position(&self, message_id: u32) -> Position {
+    pub(crate) fn position(&self, message_id: u32) -> WindowPosition {
         if message_id == self.next {
-            Position::Next
+            WindowPosition::Next
         } else if self.next.checked_sub(1) == Some(message_id) {
-            Position::Repeated
+            WindowPosition::Retransmitted
         } else {
-            Position::Outside
+            WindowPosition::Outside
         }
     }
 
@@ -52,15 +52,15 @@ pub(crate) struct SendCounter {
 
 impl SendCounter {
     /// Returns the next Message ID without allocating it.
-    pub(crate) fn next(&self) -> u32 {
+    pub(crate) fn peek(&self) -> u32 {
         self.next
     }
 
     /// Allocates the next Message ID, or returns `None` if the IDs are exhausted.
-    pub(crate) fn take(&mut self) -> Option<u32> {
-        let taken = self.next;
+    pub(crate) fn allocate(&mut self) -> Option<u32> {
+        let message_id = self.next;
         self.next = self.next.checked_add(1)?;
-        Some(taken)
+        Some(message_id)
     }
 }
 
@@ -71,22 +71,22 @@ mod tests {
     #[test]
     fn only_the_next_and_the_last_request_are_inside_the_window() {
         let mut window = ReceiveWindow::starting_at(1);
-        assert_eq!(window.position(1), Position::Next);
-        assert_eq!(window.position(0), Position::Repeated);
+        assert_eq!(window.position(1), WindowPosition::Next);
+        assert_eq!(window.position(0), WindowPosition::Retransmitted);
         window.advance();
-        assert_eq!(window.position(0), Position::Outside);
-        assert_eq!(window.position(1), Position::Repeated);
-        assert_eq!(window.position(2), Position::Next);
-        assert_eq!(window.position(3), Position::Outside);
+        assert_eq!(window.position(0), WindowPosition::Outside);
+        assert_eq!(window.position(1), WindowPosition::Retransmitted);
+        assert_eq!(window.position(2), WindowPosition::Next);
+        assert_eq!(window.position(3), WindowPosition::Outside);
     }
 
     #[test]
-    fn message_ids_end_instead_of_wrapping() {
+    fn message_ids_do_not_wrap() {
         let mut counter = SendCounter { next: u32::MAX - 1 };
-        assert_eq!(counter.take(), Some(u32::MAX - 1));
-        assert_eq!(counter.take(), None);
+        assert_eq!(counter.allocate(), Some(u32::MAX - 1));
+        assert_eq!(counter.allocate(), None);
         let mut window = ReceiveWindow::starting_at(u32::MAX);
         window.advance();
-        assert_eq!(window.position(0), Position::Outside);
+        assert_eq!(window.position(0), WindowPosition::Outside);
     }
 }

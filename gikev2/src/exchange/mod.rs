@@ -36,7 +36,7 @@ pub enum Role {
 }
 
 /// The current time and entropy source, supplied by the caller for each call.
-pub struct Turn<'a> {
+pub struct ExchangeContext<'a> {
     /// The current time.
     pub now: Instant,
     /// The random source.

@@ -37,17 +37,17 @@ pub(crate) fn notifications(
 
 /// The result of NAT detection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct NatDetection {
     /// The peer is behind a NAT.
-    pub peer: bool,
+    pub peer_behind_nat: bool,
     /// The local endpoint is behind a NAT.
-    pub ourselves: bool,
+    pub local_behind_nat: bool,
 }
 
-impl Found {
+impl NatDetection {
     /// Returns whether either endpoint is behind a NAT.
-    pub fn any(self) -> bool {
-        self.peer || self.ourselves
+    pub fn nat_detected(self) -> bool {
+        self.peer_behind_nat || self.local_behind_nat
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn detect(
     local: SocketAddr,
     remote: SocketAddr,
     notifies: &[Notify],
-) -> Found {
+) -> NatDetection {
     let matches = |notify_type, address| {
         let expected = digest(header.initiator_spi, header.responder_spi, address);
         let mut seen = notifies
@@ -67,9 +67,9 @@ pub(crate) fn detect(
             .peekable();
         seen.peek().is_none() || seen.any(|notify| notify.data == expected)
     };
-    Found {
-        peer: !matches(NotifyType::NAT_DETECTION_SOURCE_IP, remote),
-        ourselves: !matches(NotifyType::NAT_DETECTION_DESTINATION_IP, local),
+    NatDetection {
+        peer_behind_nat: !matches(NotifyType::NAT_DETECTION_SOURCE_IP, remote),
+        local_behind_nat: !matches(NotifyType::NAT_DETECTION_DESTINATION_IP, local),
     }
 }
 
@@ -81,14 +81,14 @@ mod tests {
     const INITIATOR: IkeSpi = IkeSpi([1, 2, 3, 4, 5, 6, 7, 8]);
 
     #[test]
-    fn the_hash_is_that_of_the_reference_value() {
+    fn hash_matches_test_vector() {
         let address = SocketAddr::from(([192, 0, 2, 21], 500));
         let expected = hex::decode("5341d416222960f3d8bc1a5da6589eddd861136f").expect("hex");
         assert_eq!(digest(INITIATOR, IkeSpi::ZERO, address).to_vec(), expected);
     }
 
     #[test]
-    fn a_changed_source_means_the_peer_is_behind_a_nat_and_a_changed_destination_means_we_are() {
+    fn detects_which_side_is_behind_nat() {
         let member = SocketAddr::from(([192, 0, 2, 21], 848));
         let translated = SocketAddr::from(([203, 0, 113, 1], 40_000));
         let server = SocketAddr::from(([198, 51, 100, 1], 848));
@@ -110,25 +110,25 @@ mod tests {
         let seen = |local, remote| detect(&header, local, remote, &notifies);
         assert_eq!(
             seen(server, member),
-            Found {
-                peer: false,
-                ourselves: false
+            NatDetection {
+                peer_behind_nat: false,
+                local_behind_nat: false
             }
         );
         assert_eq!(
             seen(server, translated),
-            Found {
-                peer: true,
-                ourselves: false
+            NatDetection {
+                peer_behind_nat: true,
+                local_behind_nat: false
             }
         );
         assert_eq!(
             seen(translated, member),
-            Found {
-                peer: false,
-                ourselves: true
+            NatDetection {
+                peer_behind_nat: false,
+                local_behind_nat: true
             }
         );
-        assert!(!detect(&header, server, member, &[]).any());
+        assert!(!detect(&header, server, member, &[]).nat_detected());
     }
 }

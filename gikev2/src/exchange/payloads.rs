@@ -3,13 +3,13 @@
 
 use crate::wire::private::PrivateUse;
 use crate::wire::{
-    Authentication, Certificate, Chain, Delete, Field, GroupSecurityAssociation, HashAlgorithmId,
+    Authentication, Certificate, Delete, Field, GroupSecurityAssociation, HashAlgorithmId,
     Identification, KeyDownload, KeyExchange, Nonce, Notify, NotifyType, ParseError, Payload,
-    SecurityAssociation, VendorId,
+    PayloadChain, SecurityAssociation, VendorId,
 };
 
 /// Maximum number of CERT payloads in a message, enforced before any certificate is parsed.
-const MOST_CERTIFICATES: usize = 8;
+const MAX_CERTIFICATES: usize = 8;
 
 /// A message's payloads, grouped by type.
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub(crate) struct Payloads {
     pub(crate) deletes: Vec<Delete>,
     pub(crate) vendor_ids: Vec<VendorId>,
     /// Whether TSi or TSr is present, which means that the peer requests a Child SA.
-    pub(crate) traffic_selectors: bool,
+    pub(crate) has_traffic_selectors: bool,
     /// The cookie, if the first payload is N(COOKIE).
     pub(crate) cookie: Option<Vec<u8>>,
 }
@@ -38,8 +38,10 @@ pub(crate) struct Payloads {
 impl Payloads {
     /// Parses `chain` and groups its payloads by type. `private` selects how private-use numbers
     /// are interpreted.
-    pub(crate) fn read(chain: &Chain, private: PrivateUse) -> Result<Self, ParseError> {
-        chain.parse_from(private).and_then(Self::sort)
+    pub(crate) fn parse(chain: &PayloadChain, private: PrivateUse) -> Result<Self, ParseError> {
+        chain
+            .parse_with_private_use(private)
+            .and_then(Self::group_by_type)
     }
 
     /// Groups `payloads` by type.
@@ -48,52 +50,56 @@ impl Payloads {
     ///
     /// [`ParseError::Duplicate`] if a single-instance payload appears twice,
     /// [`ParseError::TooMany`] if there are too many certificates.
-    pub(crate) fn sort(payloads: Vec<Payload>) -> Result<Self, ParseError> {
-        let mut sorted = Self::default();
+    pub(crate) fn group_by_type(payloads: Vec<Payload>) -> Result<Self, ParseError> {
+        let mut grouped = Self::default();
         for (index, payload) in payloads.into_iter().enumerate() {
             match payload {
                 Payload::SecurityAssociation(value) => {
-                    once(&mut sorted.security_association, value, "SA payload")?;
+                    set_once(&mut grouped.security_association, value, "SA payload")?;
                 }
-                Payload::KeyExchange(value) => once(&mut sorted.key_exchange, value, "KE payload")?,
-                Payload::Nonce(value) => once(&mut sorted.nonce, value, "nonce payload")?,
+                Payload::KeyExchange(value) => {
+                    set_once(&mut grouped.key_exchange, value, "KE payload")?
+                }
+                Payload::Nonce(value) => set_once(&mut grouped.nonce, value, "nonce payload")?,
                 Payload::IdentificationInitiator(value) => {
-                    once(&mut sorted.initiator, value, "IDi payload")?
+                    set_once(&mut grouped.initiator, value, "IDi payload")?
                 }
                 Payload::IdentificationResponder(value) => {
-                    once(&mut sorted.responder, value, "IDr payload")?
+                    set_once(&mut grouped.responder, value, "IDr payload")?
                 }
                 Payload::GroupIdentification(value) => {
-                    once(&mut sorted.group, value, "IDg payload")?
+                    set_once(&mut grouped.group, value, "IDg payload")?
                 }
                 Payload::Authentication(value) => {
-                    once(&mut sorted.authentication, value, "AUTH payload")?
+                    set_once(&mut grouped.authentication, value, "AUTH payload")?
                 }
                 Payload::GroupSecurityAssociation(value) => {
-                    once(&mut sorted.policy, value, "GSA payload")?
+                    set_once(&mut grouped.policy, value, "GSA payload")?
                 }
-                Payload::KeyDownload(value) => once(&mut sorted.key_download, value, "KD payload")?,
+                Payload::KeyDownload(value) => {
+                    set_once(&mut grouped.key_download, value, "KD payload")?
+                }
                 Payload::Certificate(value) => {
-                    if sorted.certificates.len() == MOST_CERTIFICATES {
-                        return Err(Field::at("certificates", 0).too_many(MOST_CERTIFICATES));
+                    if grouped.certificates.len() == MAX_CERTIFICATES {
+                        return Err(Field::new("certificates", 0).too_many(MAX_CERTIFICATES));
                     }
-                    sorted.certificates.push(value);
+                    grouped.certificates.push(value);
                 }
                 Payload::CertificateRequest(_) => {}
                 Payload::Notify(value) => {
                     if index == 0 && value.notify_type == NotifyType::COOKIE {
-                        sorted.cookie = Some(value.data.clone());
+                        grouped.cookie = Some(value.data.clone());
                     }
-                    sorted.notifies.push(value);
+                    grouped.notifies.push(value);
                 }
-                Payload::Delete(value) => sorted.deletes.push(value),
-                Payload::VendorId(value) => sorted.vendor_ids.push(value),
+                Payload::Delete(value) => grouped.deletes.push(value),
+                Payload::VendorId(value) => grouped.vendor_ids.push(value),
                 Payload::TrafficSelectorsInitiator(_) | Payload::TrafficSelectorsResponder(_) => {
-                    sorted.traffic_selectors = true;
+                    grouped.has_traffic_selectors = true;
                 }
             }
         }
-        Ok(sorted)
+        Ok(grouped)
     }
 
     /// Returns the first notification of the given type.
@@ -116,17 +122,17 @@ impl Payloads {
     }
 
     /// Returns the signature hash algorithms that the peer supports (RFC 7427 §4).
-    pub(crate) fn hashes(&self) -> Vec<HashAlgorithmId> {
+    pub(crate) fn signature_hashes(&self) -> Vec<HashAlgorithmId> {
         let notify = self.notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
         notify.and_then(Notify::hash_algorithms).unwrap_or_default()
     }
 
     /// Returns whether the peer sent the getvpn Vendor ID, which announces the private extensions.
-    pub(crate) fn is_ours(&self) -> bool {
-        self.vendor_ids.iter().any(VendorId::is_ours)
+    pub(crate) fn has_getvpn_vendor_id(&self) -> bool {
+        self.vendor_ids.iter().any(VendorId::is_getvpn)
     }
 }
 
-fn once<T>(slot: &mut Option<T>, value: T, field: &'static str) -> Result<(), ParseError> {
-    Field::at(field, 0).set_once(slot, value)
+fn set_once<T>(slot: &mut Option<T>, value: T, field: &'static str) -> Result<(), ParseError> {
+    Field::new(field, 0).set_once(slot, value)
 }

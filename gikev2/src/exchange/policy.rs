@@ -10,7 +10,7 @@ use crate::wire::{
 };
 
 /// A description of a mismatch between policy and keys.
-pub(crate) type Mismatch = &'static str;
+pub(crate) type KeyPolicyMismatch = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
@@ -18,7 +18,7 @@ const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 /// The exchange that carries a GSA payload, which determines the attributes allowed in it
 /// (RFC 9838 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Carrier {
+pub(crate) enum GsaExchange {
     /// GSA_AUTH and GSA_REGISTRATION.
     Registration,
     /// GSA_REKEY.
@@ -28,11 +28,11 @@ pub(crate) enum Carrier {
 }
 
 /// Validates the policies of a GSA payload and the accompanying notifications.
-pub(crate) fn check(
+pub(crate) fn validate_gsa(
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
-    carrier: Carrier,
-) -> Result<(), Mismatch> {
+    exchange: GsaExchange,
+) -> Result<(), KeyPolicyMismatch> {
     if gsa.policies.is_empty() {
         return Err("the GSA payload contains no SA");
     }
@@ -45,21 +45,21 @@ pub(crate) fn check(
         return Err("the data SAs are in transport mode, and only tunnel mode is supported");
     }
     if let Some(policy) = gsa.rekey() {
-        check_rekey(policy, carrier)?;
+        validate_rekey_sa_policy(policy, exchange)?;
     }
     let mut spis = BTreeSet::new();
     for policy in gsa.data() {
         if !spis.insert(policy.spi) {
             return Err("two data SAs have the same SPI");
         }
-        check_data(policy, carrier, gsa.rekey().is_some())?;
+        validate_data_sa_policy(policy, exchange, gsa.rekey().is_some())?;
     }
     let bits = gsa
         .group_wide
         .as_ref()
         .and_then(|policy| policy.sender_id_bits);
     match bits {
-        Some(_) if carrier != Carrier::Registration => {
+        Some(_) if exchange != GsaExchange::Registration => {
             Err("GWP_SENDER_ID_BITS is only allowed in a registration")
         }
         Some(bits) if !(1..=32).contains(&bits) => {
@@ -69,71 +69,80 @@ pub(crate) fn check(
     }
 }
 
-fn check_rekey(policy: &RekeySaPolicy, carrier: Carrier) -> Result<(), Mismatch> {
+fn validate_rekey_sa_policy(
+    policy: &RekeySaPolicy,
+    exchange: GsaExchange,
+) -> Result<(), KeyPolicyMismatch> {
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
         return Err("half of the Rekey SA's SPI is zero");
     }
-    if !has_lifetime(policy.lifetime_seconds, carrier != Carrier::InbandRekey) {
+    if !is_valid_lifetime(
+        policy.lifetime_seconds,
+        exchange != GsaExchange::InbandRekey,
+    ) {
         return Err("the Rekey SA has no lifetime");
     }
-    if carrier == Carrier::InbandRekey
+    if exchange == GsaExchange::InbandRekey
         && (policy.initial_message_id.is_some() || !policy.next_spis.is_empty())
     {
         return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     let method = TransformType::GROUP_CONTROLLER_AUTHENTICATION;
-    if policy.transform(method).is_some() != (carrier == Carrier::Registration) {
+    if policy.transform(method).is_some() != (exchange == GsaExchange::Registration) {
         return Err("the GCAUTH transform is required in registrations and not allowed in rekeys");
     }
-    only(
+    check_transform_types(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::KEY_WRAP, method],
     )?;
-    protects(KEY_WRAP, rekey_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP, rekey_cipher(policy)?)
 }
 
-fn check_data(
+fn validate_data_sa_policy(
     policy: &DataSaPolicy,
-    carrier: Carrier,
+    exchange: GsaExchange,
     with_rekey_sa: bool,
-) -> Result<(), Mismatch> {
-    if policy.spi < Spi::LOWEST {
+) -> Result<(), KeyPolicyMismatch> {
+    if policy.spi < Spi::MIN_UNRESERVED {
         return Err("a data SA's SPI is reserved");
     }
-    let by_multicast = match carrier {
+    let multicast_rekey = match exchange {
         // Without a Rekey SA, the group is rekeyed in-band over the IKE SA.
-        Carrier::Registration => with_rekey_sa,
-        Carrier::Rekey => true,
-        Carrier::InbandRekey => false,
+        GsaExchange::Registration => with_rekey_sa,
+        GsaExchange::Rekey => true,
+        GsaExchange::InbandRekey => false,
     };
-    if !has_lifetime(policy.lifetime_seconds, by_multicast) {
+    if !is_valid_lifetime(policy.lifetime_seconds, multicast_rekey) {
         return Err("a data SA has no lifetime");
     }
-    if carrier == Carrier::InbandRekey && !policy.next_spis.is_empty() {
+    if exchange == GsaExchange::InbandRekey && !policy.next_spis.is_empty() {
         return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     if policy.source.addresses.is_ipv4() != policy.destination.addresses.is_ipv4() {
         return Err("a data SA's selectors have different address families");
     }
-    only(
+    check_transform_types(
         &policy.transforms,
         &[TransformType::ENCRYPTION, TransformType::SEQUENCE_NUMBERS],
     )?;
-    protects(KEY_WRAP, data_cipher(policy)?)
+    check_key_wrap_strength(KEY_WRAP, data_cipher(policy)?)
 }
 
 /// Returns whether GSA_KEY_LIFETIME is valid. Multicast rekey requires the attribute. With in-band
 /// rekey it may be absent, and the SA then lasts until it is deleted (RFC 9838 §5).
-fn has_lifetime(seconds: Option<u32>, by_multicast: bool) -> bool {
+fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     match seconds {
         Some(seconds) => seconds > 0,
-        None => !by_multicast,
+        None => !multicast_rekey,
     }
 }
 
 /// Checks that the key wrap key is at least as long as the key of `cipher`. Breaking a shorter wrap
 /// key would reveal both keys (RFC 9838 §3.1).
-fn protects(key_wrap: KeyWrapId, cipher: AeadAlgorithm) -> Result<(), Mismatch> {
+fn check_key_wrap_strength(
+    key_wrap: KeyWrapId,
+    cipher: AeadAlgorithm,
+) -> Result<(), KeyPolicyMismatch> {
     match key_wrap.key_length() {
         Some(length) if length >= cipher.key_length() => Ok(()),
         _ => Err("a cipher's key is longer than the key wrap key that protects it"),
@@ -142,11 +151,15 @@ fn protects(key_wrap: KeyWrapId, cipher: AeadAlgorithm) -> Result<(), Mismatch> 
 
 /// Checks that only `allowed` transform types appear, each at most once. INTEG NONE is always
 /// allowed.
-fn only(transforms: &[Transform], allowed: &[TransformType]) -> Result<(), Mismatch> {
+fn check_transform_types(
+    transforms: &[Transform],
+    allowed: &[TransformType],
+) -> Result<(), KeyPolicyMismatch> {
     let mut seen = BTreeSet::new();
     for transform in transforms {
-        let none = transform.transform_type == TransformType::INTEGRITY && transform.id == 0;
-        if !none && !allowed.contains(&transform.transform_type) {
+        let is_integ_none =
+            transform.transform_type == TransformType::INTEGRITY && transform.id == 0;
+        if !is_integ_none && !allowed.contains(&transform.transform_type) {
             return Err("an SA policy contains a transform type that is not allowed");
         }
         if !seen.insert(transform.transform_type) {
@@ -158,7 +171,7 @@ fn only(transforms: &[Transform], allowed: &[TransformType]) -> Result<(), Misma
 
 /// Returns the cipher of a Rekey SA. The key wrap algorithm must be KW_5649_256, as in the IKE SA,
 /// because LKH keys delivered over the IKE SA are used with the Rekey SA.
-pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, Mismatch> {
+pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)
         .and_then(AeadAlgorithm::from_transform)
@@ -174,7 +187,7 @@ pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, Mism
 
 /// Returns the cipher of a data SA. Fails unless the SA uses ESP with an AEAD cipher and 32-bit
 /// sequence numbers (RFC 9838 §4.4.2.1).
-pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, Mismatch> {
+pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     if policy.protocol != ProtocolId::ESP {
         return Err("a data SA is not ESP");
     }
@@ -198,18 +211,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_wrap_key_is_not_shorter_than_any_cipher_key_it_protects() {
+    fn rejects_key_wrap_key_shorter_than_cipher_key() {
         use AeadAlgorithm::{AesGcm128, AesGcm256, ChaCha20Poly1305};
         for cipher in [AesGcm128, AesGcm256, ChaCha20Poly1305] {
-            assert_eq!(protects(KEY_WRAP, cipher), Ok(()));
+            assert_eq!(check_key_wrap_strength(KEY_WRAP, cipher), Ok(()));
         }
-        const SHORTER: Result<(), Mismatch> =
+        const WRAP_KEY_TOO_SHORT: Result<(), KeyPolicyMismatch> =
             Err("a cipher's key is longer than the key wrap key that protects it");
-        assert_eq!(protects(KeyWrapId::KW_5649_128, AesGcm128), Ok(()));
-        assert_eq!(protects(KeyWrapId::KW_5649_128, AesGcm256), SHORTER);
-        assert_eq!(protects(KeyWrapId::KW_5649_192, AesGcm256), SHORTER);
-        assert_eq!(protects(KeyWrapId::KW_5649_192, ChaCha20Poly1305), SHORTER);
+        assert_eq!(
+            check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm128),
+            Ok(())
+        );
+        assert_eq!(
+            check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm256),
+            WRAP_KEY_TOO_SHORT
+        );
+        assert_eq!(
+            check_key_wrap_strength(KeyWrapId::KW_5649_192, AesGcm256),
+            WRAP_KEY_TOO_SHORT
+        );
+        assert_eq!(
+            check_key_wrap_strength(KeyWrapId::KW_5649_192, ChaCha20Poly1305),
+            WRAP_KEY_TOO_SHORT
+        );
         // An unknown key wrap algorithm is rejected.
-        assert_eq!(protects(KeyWrapId(9), AesGcm128), SHORTER);
+        assert_eq!(
+            check_key_wrap_strength(KeyWrapId(9), AesGcm128),
+            WRAP_KEY_TOO_SHORT
+        );
     }
 }

@@ -18,14 +18,14 @@ pub use suites::{IkeProposal, KeyExchangeChoice, UnknownProposal};
 
 /// IKE SA encryption algorithms and their Key Length attributes, in order of preference.
 /// Registrations use the first entry.
-const ENCRYPTION: [(EncryptionId, Option<u16>); 3] = [
+const SUPPORTED_CIPHERS: [(EncryptionId, Option<u16>); 3] = [
     (EncryptionId::AES_GCM_16, Some(256)),
     (EncryptionId::CHACHA20_POLY1305, None),
     (EncryptionId::AES_GCM_16, Some(128)),
 ];
 
 /// Pseudorandom functions in order of preference.
-const PRF: [PrfId; 3] = [
+const SUPPORTED_PRFS: [PrfId; 3] = [
     PrfId::HMAC_SHA2_256,
     PrfId::HMAC_SHA2_384,
     PrfId::HMAC_SHA2_512,
@@ -41,7 +41,7 @@ pub(crate) struct Suite {
     /// Key exchange method of IKE_SA_INIT.
     pub(crate) method: KeyExchangeMethod,
     /// Additional key exchange method of IKE_INTERMEDIATE.
-    pub(crate) additional: Option<KeyExchangeMethod>,
+    pub(crate) additional_method: Option<KeyExchangeMethod>,
     /// Whether KW_5649_256 was negotiated, which is required for sending group keys.
     pub(crate) key_wrap: bool,
 }
@@ -49,11 +49,11 @@ pub(crate) struct Suite {
 impl Suite {
     /// Returns the equivalent `IkeProposal`, or `None` if registrations cannot use this suite.
     pub(crate) fn proposal(&self) -> Option<IkeProposal> {
-        let key_exchange = KeyExchangeChoice::PREFERENCE
-            .into_iter()
-            .find(|it| (it.method(), it.additional_method()) == (self.method, self.additional))?;
+        let key_exchange = KeyExchangeChoice::PREFERENCE_ORDER.into_iter().find(|it| {
+            (it.method(), it.additional_method()) == (self.method, self.additional_method)
+        })?;
         let prf = Prf::from_id(self.prf)?;
-        ((self.encryption, self.key_bits) == ENCRYPTION[0])
+        ((self.encryption, self.key_bits) == SUPPORTED_CIPHERS[0])
             .then_some(IkeProposal { prf, key_exchange })
     }
 }
@@ -62,8 +62,8 @@ impl Suite {
 ///
 /// If `childless` is set, also offers the same key exchanges without key wrap, because standard
 /// IKEv2 peers reject proposals with an unknown transform type.
-pub(crate) fn offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
-    let mut offered: Vec<Vec<Transform>> = proposals.iter().map(of_registration).collect();
+pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
+    let mut offered: Vec<Vec<Transform>> = proposals.iter().map(registration_transforms).collect();
     if childless {
         let (hybrid, plain): (Vec<_>, Vec<_>) = proposals
             .iter()
@@ -74,7 +74,7 @@ pub(crate) fn offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal>
             groups
                 .iter()
                 .filter(|it| !it.is_empty())
-                .map(|it| stock(it)),
+                .map(|it| standard_ikev2_transforms(it)),
         );
     }
     offered
@@ -85,8 +85,8 @@ pub(crate) fn offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal>
 }
 
 /// Returns the transforms of a registration proposal, exactly one of each type.
-fn of_registration(proposal: &IkeProposal) -> Vec<Transform> {
-    let [(encryption, key_bits), ..] = ENCRYPTION;
+fn registration_transforms(proposal: &IkeProposal) -> Vec<Transform> {
+    let [(encryption, key_bits), ..] = SUPPORTED_CIPHERS;
     let additional = proposal.key_exchange.additional_method();
     let mut transforms = vec![
         Transform::encryption(encryption, key_bits),
@@ -100,10 +100,12 @@ fn of_registration(proposal: &IkeProposal) -> Vec<Transform> {
 
 /// Returns the transforms of a proposal for standard IKEv2 peers: all supported ciphers and PRFs,
 /// and the given key exchanges.
-fn stock(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
-    let ciphers = ENCRYPTION.map(|(id, key_bits)| Transform::encryption(id, key_bits));
-    let mut transforms: Vec<Transform> =
-        ciphers.into_iter().chain(PRF.map(Transform::prf)).collect();
+fn standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
+    let ciphers = SUPPORTED_CIPHERS.map(|(id, key_bits)| Transform::encryption(id, key_bits));
+    let mut transforms: Vec<Transform> = ciphers
+        .into_iter()
+        .chain(SUPPORTED_PRFS.map(Transform::prf))
+        .collect();
     let methods = choices
         .iter()
         .map(|it| Transform::key_exchange(it.method()));
@@ -118,7 +120,7 @@ fn stock(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
 
 /// The responder's criteria for selecting a proposal.
 #[derive(Clone, Copy)]
-pub(crate) struct Acceptance<'a> {
+pub(crate) struct SelectionCriteria<'a> {
     /// The proposals accepted for registrations, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
     /// Whether to accept proposals without a key wrap algorithm. Such a peer cannot join a group,
@@ -133,35 +135,37 @@ pub(crate) struct Acceptance<'a> {
 ///
 /// Proposals with a key wrap algorithm take precedence. The initiator's order is followed because
 /// it reflects its group's preference, and a key server may serve several groups.
-pub(crate) fn choose(
+pub(crate) fn select_proposal(
     offered: &[Proposal],
-    acceptance: Acceptance<'_>,
+    criteria: SelectionCriteria<'_>,
 ) -> Option<(Suite, Proposal)> {
     let possible =
-        |choice: KeyExchangeChoice| acceptance.intermediate || choice.additional_method().is_none();
+        |choice: KeyExchangeChoice| criteria.intermediate || choice.additional_method().is_none();
     let registration = offered.iter().find_map(|proposal| {
-        let accepted = acceptance.proposals.iter();
+        let accepted = criteria.proposals.iter();
         accepted
             .filter(|accepted| possible(accepted.key_exchange))
             .find_map(|accepted| {
-                let (ciphers, prf) = (&ENCRYPTION[..1], [accepted.prf.id()]);
-                choose_from(proposal, accepted.key_exchange, ciphers, &prf, true)
+                let (ciphers, prf) = (&SUPPORTED_CIPHERS[..1], [accepted.prf.id()]);
+                select_transforms(proposal, accepted.key_exchange, ciphers, &prf, true)
             })
     });
     registration.or_else(|| {
-        KeyExchangeChoice::PREFERENCE
+        KeyExchangeChoice::PREFERENCE_ORDER
             .into_iter()
-            .filter(|choice| acceptance.childless && possible(*choice))
+            .filter(|choice| criteria.childless && possible(*choice))
             .find_map(|choice| {
                 let mut offered = offered.iter();
-                offered.find_map(|it| choose_from(it, choice, &ENCRYPTION, &PRF, false))
+                offered.find_map(|it| {
+                    select_transforms(it, choice, &SUPPORTED_CIPHERS, &SUPPORTED_PRFS, false)
+                })
             })
     })
 }
 
 /// Selects exactly one transform of each type in `proposal`. Returns `None` unless the proposal
 /// allows `choice`, one of `ciphers` and one of `prfs`.
-fn choose_from(
+fn select_transforms(
     proposal: &Proposal,
     choice: KeyExchangeChoice,
     ciphers: &[(EncryptionId, Option<u16>)],
@@ -173,10 +177,12 @@ fn choose_from(
     }
     let pick = |transform_type: TransformType, id: u16| {
         proposal
-            .of_type(transform_type)
+            .transforms_of_type(transform_type)
             .find(|transform| transform.id == id && transform.attributes.is_empty())
     };
-    let has = |transform_type: TransformType| proposal.of_type(transform_type).next().is_some();
+    let has = |transform_type: TransformType| {
+        proposal.transforms_of_type(transform_type).next().is_some()
+    };
     let &(encryption, key_bits) = ciphers.iter().find(|(id, bits)| {
         proposal
             .transforms
@@ -192,27 +198,27 @@ fn choose_from(
         Transform::prf(prf),
         Transform::key_exchange(method),
     ];
-    let mut rest: Vec<TransformType> = proposal
+    let mut transform_types: Vec<TransformType> = proposal
         .transforms
         .iter()
         .map(|transform| transform.transform_type)
         .collect();
-    rest.sort();
-    rest.dedup();
+    transform_types.sort();
+    transform_types.dedup();
     // The additional key exchange may be offered in any of the seven ADDKE transform types, with
     // gaps (RFC 9370 §2.2.1). Prefer a type that does not also offer NONE.
     let additional = match choice.additional_method() {
         None => None,
         Some(method) => {
-            let places = rest.iter().copied();
-            let places = places.filter(|place| place.additional_key_exchange().is_some());
-            let place = places
-                .filter(|place| pick(*place, method.0).is_some())
-                .min_by_key(|place| pick(*place, 0).is_some())?;
-            Some((place, method.0))
+            let slots = transform_types.iter().copied();
+            let slots = slots.filter(|slot| slot.additional_key_exchange().is_some());
+            let slot = slots
+                .filter(|slot| pick(*slot, method.0).is_some())
+                .min_by_key(|slot| pick(*slot, 0).is_some())?;
+            Some((slot, method.0))
         }
     };
-    for transform_type in rest {
+    for transform_type in transform_types {
         match transform_type {
             TransformType::ENCRYPTION
             | TransformType::PSEUDORANDOM_FUNCTION
@@ -224,8 +230,8 @@ fn choose_from(
             // because only one additional key exchange is supported.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange().is_some() => {
-                let here = additional.filter(|(place, _)| *place == other);
-                chosen.push(pick(other, here.map_or(0, |(_, id)| id))?.clone());
+                let selected = additional.filter(|(slot, _)| *slot == other);
+                chosen.push(pick(other, selected.map_or(0, |(_, id)| id))?.clone());
             }
             _ => return None,
         }
@@ -236,41 +242,43 @@ fn choose_from(
         key_bits,
         prf,
         method,
-        additional: choice.additional_method(),
+        additional_method: choice.additional_method(),
         key_wrap,
     };
-    let answer = Proposal::new(proposal.number, ProtocolId::IKE, chosen);
-    complete.then_some((suite, answer))
+    let response = Proposal::new(proposal.number, ProtocolId::IKE, chosen);
+    complete.then_some((suite, response))
 }
 
 /// Returns the suite that the responder selected, or `None` if it is not a valid selection from
 /// `offered`.
-pub(crate) fn chosen(offered: &[Proposal], answer: &[Proposal]) -> Option<Suite> {
-    let [answer] = answer else { return None };
-    let offer = offered.iter().find(|offer| offer.number == answer.number)?;
-    if answer.protocol != ProtocolId::IKE || !answer.spi.is_empty() {
+pub(crate) fn validate_selection(offered: &[Proposal], response: &[Proposal]) -> Option<Suite> {
+    let [response] = response else { return None };
+    let offer = offered
+        .iter()
+        .find(|offer| offer.number == response.number)?;
+    if response.protocol != ProtocolId::IKE || !response.spi.is_empty() {
         return None;
     }
-    if !answer
+    if !response
         .transforms
         .iter()
         .all(|transform| offer.transforms.contains(transform))
     {
         return None;
     }
-    let one = |transform_type: TransformType| {
-        let mut found = answer.of_type(transform_type);
+    let at_most_one = |transform_type: TransformType| {
+        let mut found = response.transforms_of_type(transform_type);
         let first = found.next();
         found.next().is_none().then_some(first)
     };
-    let encryption = one(TransformType::ENCRYPTION)??;
-    let prf = one(TransformType::PSEUDORANDOM_FUNCTION)??;
-    let method = one(TransformType::KEY_EXCHANGE)??;
-    let additional = one(TransformType::ADDITIONAL_KEY_EXCHANGE_1)?;
-    let key_wrap = one(TransformType::KEY_WRAP)?;
-    let used = |transform_type| offer.of_type(transform_type).next().is_some();
-    if used(TransformType::ADDITIONAL_KEY_EXCHANGE_1) != additional.is_some()
-        || used(TransformType::KEY_WRAP) != key_wrap.is_some()
+    let encryption = at_most_one(TransformType::ENCRYPTION)??;
+    let prf = at_most_one(TransformType::PSEUDORANDOM_FUNCTION)??;
+    let method = at_most_one(TransformType::KEY_EXCHANGE)??;
+    let additional = at_most_one(TransformType::ADDITIONAL_KEY_EXCHANGE_1)?;
+    let key_wrap = at_most_one(TransformType::KEY_WRAP)?;
+    let was_offered = |transform_type| offer.transforms_of_type(transform_type).next().is_some();
+    if was_offered(TransformType::ADDITIONAL_KEY_EXCHANGE_1) != additional.is_some()
+        || was_offered(TransformType::KEY_WRAP) != key_wrap.is_some()
     {
         return None;
     }
@@ -279,7 +287,7 @@ pub(crate) fn chosen(offered: &[Proposal], answer: &[Proposal]) -> Option<Suite>
         key_bits: encryption.key_length(),
         prf: PrfId(prf.id),
         method: KeyExchangeMethod(method.id),
-        additional: additional.map(|transform| KeyExchangeMethod(transform.id)),
+        additional_method: additional.map(|transform| KeyExchangeMethod(transform.id)),
         key_wrap: key_wrap.is_some(),
     })
 }

@@ -8,11 +8,11 @@ use crate::exchange::encrypted;
 use crate::wire::encrypted::ENCRYPTED_OVERHEAD;
 use crate::wire::fragment::{FRAGMENT_MESSAGE_OVERHEAD, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
-use crate::wire::payload::Chain;
-use crate::wire::writer::at_most;
-use crate::wire::{Header, Message, Protected, WriteError};
+use crate::wire::payload::PayloadChain;
+use crate::wire::writer::check_limit;
+use crate::wire::{Header, Message, ProtectedPayload, WriteError};
 
-use super::reassembly::{MAXIMUM_FRAGMENTS, Part, Reassembly};
+use super::reassembly::{DecryptedFragment, MAX_FRAGMENTS, Reassembly};
 
 /// The largest IKE message that fits in a 1200-byte IP packet with IPv6 header, UDP header and
 /// non-ESP marker. This leaves space for tunnel overhead within the IPv6 minimum MTU of 1280.
@@ -21,7 +21,7 @@ pub const DEFAULT_FRAGMENT_SIZE: usize = 1200 - 40 - 8 - 4;
 
 /// Minimum fragment size: the largest IKE message that fits in a 576-byte IPv4 packet
 /// (RFC 7383 §2.5.1).
-pub const SMALLEST_FRAGMENT_SIZE: usize = 576 - 20 - 8 - 4;
+pub const MIN_FRAGMENT_SIZE: usize = 576 - 20 - 8 - 4;
 
 /// Encrypts `chain` and returns the datagrams of the message.
 ///
@@ -36,21 +36,21 @@ pub(crate) fn seal(
     header: &Header,
     key: &AeadKey,
     mut iv: impl FnMut(u16) -> [u8; IV_LENGTH],
-    chain: &Chain,
+    chain: &PayloadChain,
     fragment_size: Option<usize>,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
-    let whole = chain
-        .octets
+    let message_len = chain
+        .bytes
         .len()
         .saturating_add(HEADER_LENGTH + ENCRYPTED_OVERHEAD);
-    let Some(size) = fragment_size.filter(|size| whole > *size) else {
+    let Some(size) = fragment_size.filter(|size| message_len > *size) else {
         return Ok(vec![encrypted::seal(header, key, iv(0), chain)?]);
     };
-    let room = size
-        .max(SMALLEST_FRAGMENT_SIZE)
+    let chunk_len = size
+        .max(MIN_FRAGMENT_SIZE)
         .saturating_sub(FRAGMENT_MESSAGE_OVERHEAD)
         .max(1);
-    cut(header, key, iv, chain, room)
+    seal_fragments(header, key, iv, chain, chunk_len)
 }
 
 /// Encrypts `chain` as two or more minimum-size fragments, for a path that drops large packets. The
@@ -60,30 +60,30 @@ pub(crate) fn seal(
 /// # Errors
 ///
 /// [`WriteError`] if the message needs too many fragments.
-pub(crate) fn seal_small(
+pub(crate) fn seal_small_fragments(
     header: &Header,
     key: &AeadKey,
     iv: impl FnMut(u16) -> [u8; IV_LENGTH],
-    chain: &Chain,
+    chain: &PayloadChain,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
-    let room = SMALLEST_FRAGMENT_SIZE - FRAGMENT_MESSAGE_OVERHEAD;
-    let half = chain.octets.len().div_ceil(2).max(1);
-    cut(header, key, iv, chain, room.min(half))
+    let chunk_len = MIN_FRAGMENT_SIZE - FRAGMENT_MESSAGE_OVERHEAD;
+    let half = chain.bytes.len().div_ceil(2).max(1);
+    seal_fragments(header, key, iv, chain, chunk_len.min(half))
 }
 
 /// Splits `chain` into chunks of `chunk_len` bytes and encrypts each as a fragment.
-fn cut(
+fn seal_fragments(
     header: &Header,
     key: &AeadKey,
     mut iv: impl FnMut(u16) -> [u8; IV_LENGTH],
-    chain: &Chain,
-    room: usize,
+    chain: &PayloadChain,
+    chunk_len: usize,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
-    let total = chain.octets.len().div_ceil(room);
-    at_most("fragments", MAXIMUM_FRAGMENTS.into(), total)?;
+    let total = chain.bytes.len().div_ceil(chunk_len);
+    check_limit("fragments", MAX_FRAGMENTS.into(), total)?;
     let total = total as u16;
     (1..=total)
-        .zip(chain.octets.chunks(room))
+        .zip(chain.bytes.chunks(chunk_len))
         .map(|(number, part)| {
             let position = FragmentNumber { number, total };
             encrypted::seal_fragment(header, key, iv(number), chain.first, position, part)
@@ -92,15 +92,15 @@ fn cut(
 }
 
 /// The result of decrypting a message or fragment.
-pub(crate) enum Opened {
+pub(crate) enum OpenOutcome {
     /// The decrypted payload chain, and the flags byte (critical and reserved bits) of the SK or
     /// SKF header.
-    Complete(Chain, u8),
+    Complete(PayloadChain, u8),
     /// The fragment was stored, but more fragments are needed.
     Incomplete,
     /// The message is unencrypted, is an unexpected fragment, or has an invalid ICV. No state
     /// changed.
-    Refused,
+    Rejected,
 }
 
 /// Verifies and decrypts `message`, reassembling fragments.
@@ -109,27 +109,27 @@ pub(crate) fn open(
     message: &Message<'_>,
     key: &AeadKey,
     reassembly: &mut Reassembly,
-) -> Opened {
+) -> OpenOutcome {
     match &message.protected {
-        None => Opened::Refused,
-        Some(Protected::Whole(payload)) => match payload.open(key) {
+        None => OpenOutcome::Rejected,
+        Some(ProtectedPayload::Unfragmented(payload)) => match payload.open(key) {
             Ok(chain) => {
                 reassembly.clear();
-                Opened::Complete(chain, payload.flags)
+                OpenOutcome::Complete(chain, payload.flags)
             }
-            Err(_) => Opened::Refused,
+            Err(_) => OpenOutcome::Rejected,
         },
-        Some(Protected::Fragment(payload)) => {
+        Some(ProtectedPayload::Fragment(payload)) => {
             let message_id = message.header.message_id;
-            if !reassembly.wants(message_id, payload.position) {
-                return Opened::Refused;
+            if !reassembly.accepts(message_id, payload.position) {
+                return OpenOutcome::Rejected;
             }
-            let Ok(part) = Part::open(message_id, payload, key) else {
-                return Opened::Refused;
+            let Ok(part) = DecryptedFragment::open(message_id, payload, key) else {
+                return OpenOutcome::Rejected;
             };
             match reassembly.store(now, part) {
-                Some((chain, flags)) => Opened::Complete(chain, flags),
-                None => Opened::Incomplete,
+                Some((chain, flags)) => OpenOutcome::Complete(chain, flags),
+                None => OpenOutcome::Incomplete,
             }
         }
     }
@@ -137,12 +137,12 @@ pub(crate) fn open(
 
 /// Returns the fragment size to use for the response if `datagram` is the first of several
 /// fragments. Every fragment except the last is as large as the sender's path allows.
-pub(crate) fn size_asked_for(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
+pub(crate) fn requested_fragment_size(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
     match &message.protected {
-        Some(Protected::Fragment(payload))
+        Some(ProtectedPayload::Fragment(payload))
             if payload.position.number == 1 && payload.position.total > 1 =>
         {
-            Some(datagram.len().max(SMALLEST_FRAGMENT_SIZE))
+            Some(datagram.len().max(MIN_FRAGMENT_SIZE))
         }
         _ => None,
     }
@@ -150,19 +150,19 @@ pub(crate) fn size_asked_for(message: &Message<'_>, datagram: &[u8]) -> Option<u
 
 /// Returns whether a retransmitted `message` should trigger resending the cached response. Only an
 /// unfragmented message or a first fragment does (RFC 7383 §2.6.1).
-pub(crate) fn asks_for_answer(message: &Message<'_>) -> bool {
+pub(crate) fn is_unfragmented_or_first_fragment(message: &Message<'_>) -> bool {
     match &message.protected {
-        Some(Protected::Whole(_)) => true,
-        Some(Protected::Fragment(payload)) => payload.position.number == 1,
+        Some(ProtectedPayload::Unfragmented(_)) => true,
+        Some(ProtectedPayload::Fragment(payload)) => payload.position.number == 1,
         None => false,
     }
 }
 
 /// Returns whether the message or fragment has a valid ICV.
-pub(crate) fn verifies(message: &Message<'_>, key: &AeadKey) -> bool {
+pub(crate) fn has_valid_icv(message: &Message<'_>, key: &AeadKey) -> bool {
     match &message.protected {
-        Some(Protected::Whole(payload)) => payload.open(key).is_ok(),
-        Some(Protected::Fragment(payload)) => payload.open(key).is_ok(),
+        Some(ProtectedPayload::Unfragmented(payload)) => payload.open(key).is_ok(),
+        Some(ProtectedPayload::Fragment(payload)) => payload.open(key).is_ok(),
         None => false,
     }
 }

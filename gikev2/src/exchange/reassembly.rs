@@ -12,20 +12,20 @@ use zeroize::Zeroizing;
 use crate::crypto::aead::{AeadKey, OpenError};
 use crate::wire::PayloadType;
 use crate::wire::fragment::{EncryptedFragment, FragmentNumber};
-use crate::wire::payload::Chain;
+use crate::wire::payload::PayloadChain;
 
 /// Maximum number of fragments per message. Enough for any getvpn message, even at the minimum
 /// fragment size.
-pub(crate) const MAXIMUM_FRAGMENTS: u16 = 128;
+pub(crate) const MAX_FRAGMENTS: u16 = 128;
 
 /// Maximum total size in bytes of a fragmented message's inner payloads.
-pub(crate) const MAXIMUM_OCTETS: usize = 128 * 1024;
+pub(crate) const MAX_REASSEMBLED_LEN: usize = 128 * 1024;
 
 /// Time to keep an incomplete message after its first fragment arrives.
-pub(crate) const LIFETIME: Duration = Duration::from_secs(20);
+pub(crate) const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A verified and decrypted fragment.
-pub(crate) struct Part {
+pub(crate) struct DecryptedFragment {
     pub(crate) message_id: u32,
     pub(crate) position: FragmentNumber,
     /// Type of the first inner payload. Only meaningful in fragment 1.
@@ -33,10 +33,10 @@ pub(crate) struct Part {
     /// Critical and reserved bits of the SKF header. Only meaningful in fragment 1.
     pub(crate) flags: u8,
     /// This fragment's chunk of the inner payload chain.
-    pub(crate) octets: Zeroizing<Vec<u8>>,
+    pub(crate) bytes: Zeroizing<Vec<u8>>,
 }
 
-impl Part {
+impl DecryptedFragment {
     /// Verifies and decrypts a fragment.
     pub(crate) fn open(
         message_id: u32,
@@ -48,7 +48,7 @@ impl Part {
             position: fragment.position,
             first: fragment.first_inner,
             flags: fragment.flags,
-            octets: fragment.open(key)?,
+            bytes: fragment.open(key)?,
         })
     }
 }
@@ -59,7 +59,7 @@ struct FragmentSet {
     first: PayloadType,
     flags: u8,
     chunks: BTreeMap<u16, Zeroizing<Vec<u8>>>,
-    octets: usize,
+    total_len: usize,
     expires: Instant,
 }
 
@@ -73,10 +73,10 @@ impl Reassembly {
     /// Returns whether a fragment should be decrypted. Its numbers must be in range, it must not be
     /// a duplicate, and its Total Fragments must not be lower than that of the fragments already
     /// stored.
-    pub(crate) fn wants(&self, message_id: u32, position: FragmentNumber) -> bool {
+    pub(crate) fn accepts(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total
-            || position.total > MAXIMUM_FRAGMENTS
+            || position.total > MAX_FRAGMENTS
         {
             return false;
         }
@@ -94,56 +94,61 @@ impl Reassembly {
     ///
     /// A larger Total Fragments restarts reassembly, because the sender has refragmented the
     /// message.
-    pub(crate) fn store(&mut self, now: Instant, part: Part) -> Option<(Chain, u8)> {
-        if !self.wants(part.message_id, part.position) {
+    pub(crate) fn store(
+        &mut self,
+        now: Instant,
+        fragment: DecryptedFragment,
+    ) -> Option<(PayloadChain, u8)> {
+        if !self.accepts(fragment.message_id, fragment.position) {
             return None;
         }
-        self.keep(now, part);
-        let whole = self.whole()?;
+        self.insert_or_replace(now, fragment);
+        let message = self.assemble()?;
         self.set = None;
-        Some(whole)
+        Some(message)
     }
 
     /// Stores a verified fragment with valid numbers, replacing any fragment with the same number.
     /// Discards stored fragments with a different Message ID or Total Fragments.
-    pub(crate) fn keep(&mut self, now: Instant, part: Part) {
-        let (message_id, position) = (part.message_id, part.position);
-        let fits = |set: &FragmentSet| set.message_id == message_id && set.total == position.total;
-        let known = self.set.take().filter(fits);
-        let set = self.set.insert(known.unwrap_or_else(|| FragmentSet {
+    pub(crate) fn insert_or_replace(&mut self, now: Instant, fragment: DecryptedFragment) {
+        let (message_id, position) = (fragment.message_id, fragment.position);
+        let is_same_message =
+            |set: &FragmentSet| set.message_id == message_id && set.total == position.total;
+        let existing = self.set.take().filter(is_same_message);
+        let set = self.set.insert(existing.unwrap_or_else(|| FragmentSet {
             message_id,
             total: position.total,
             first: PayloadType::NONE,
             flags: 0,
             chunks: BTreeMap::new(),
-            octets: 0,
-            expires: now + LIFETIME,
+            total_len: 0,
+            expires: now + REASSEMBLY_TIMEOUT,
         }));
         if position.number == 1 {
-            set.first = part.first;
-            set.flags = part.flags;
+            set.first = fragment.first;
+            set.flags = fragment.flags;
         }
-        set.octets = set.octets.saturating_add(part.octets.len());
-        if let Some(replaced) = set.chunks.insert(position.number, part.octets) {
-            set.octets = set.octets.saturating_sub(replaced.len());
+        set.total_len = set.total_len.saturating_add(fragment.bytes.len());
+        if let Some(replaced) = set.chunks.insert(position.number, fragment.bytes) {
+            set.total_len = set.total_len.saturating_sub(replaced.len());
         }
-        if set.octets > MAXIMUM_OCTETS {
+        if set.total_len > MAX_REASSEMBLED_LEN {
             self.set = None;
         }
     }
 
     /// Returns the payload chain and the flags byte of fragment 1 if all fragments have arrived.
-    pub(crate) fn whole(&self) -> Option<(Chain, u8)> {
+    pub(crate) fn assemble(&self) -> Option<(PayloadChain, u8)> {
         let set = self.set.as_ref()?;
         if set.chunks.len() < usize::from(set.total) {
             return None;
         }
-        let mut octets = Zeroizing::new(Vec::with_capacity(set.octets));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(set.total_len));
         for chunk in set.chunks.values() {
-            octets.extend_from_slice(chunk);
+            bytes.extend_from_slice(chunk);
         }
         let first = set.first;
-        Some((Chain { first, octets }, set.flags))
+        Some((PayloadChain { first, bytes }, set.flags))
     }
 
     /// Returns the time at which the incomplete message expires.
@@ -163,8 +168,8 @@ impl Reassembly {
         self.set = None;
     }
 
-    pub(crate) fn octets(&self) -> usize {
-        self.set.as_ref().map_or(0, |set| set.octets)
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.set.as_ref().map_or(0, |set| set.total_len)
     }
 }
 
@@ -172,83 +177,87 @@ impl Reassembly {
 mod tests {
     use super::*;
 
-    fn at(number: u16, total: u16) -> FragmentNumber {
+    fn fragment_number(number: u16, total: u16) -> FragmentNumber {
         FragmentNumber { number, total }
     }
 
-    fn part(number: u16, total: u16, octets: &[u8]) -> Part {
-        Part {
+    fn fragment(number: u16, total: u16, bytes: &[u8]) -> DecryptedFragment {
+        DecryptedFragment {
             message_id: 7,
-            position: at(number, total),
+            position: fragment_number(number, total),
             first: if number == 1 {
                 PayloadType::NOTIFY
             } else {
                 PayloadType::NONE
             },
             flags: if number == 1 { 5 } else { 0 },
-            octets: Zeroizing::new(octets.to_vec()),
+            bytes: Zeroizing::new(bytes.to_vec()),
         }
     }
 
     #[test]
-    fn fragments_in_any_order_give_the_message_and_keep_the_header_of_the_first() {
+    fn reassembles_out_of_order_using_first_fragment_header() {
         let now = Instant::now();
         let mut reassembly = Reassembly::default();
-        assert!(reassembly.store(now, part(2, 3, b"de")).is_none());
-        assert!(reassembly.store(now, part(3, 3, b"f")).is_none());
-        let (chain, flags) = reassembly.store(now, part(1, 3, b"abc")).expect("complete");
-        assert_eq!(chain.octets.as_slice(), b"abcdef");
+        assert!(reassembly.store(now, fragment(2, 3, b"de")).is_none());
+        assert!(reassembly.store(now, fragment(3, 3, b"f")).is_none());
+        let (chain, flags) = reassembly
+            .store(now, fragment(1, 3, b"abc"))
+            .expect("complete");
+        assert_eq!(chain.bytes.as_slice(), b"abcdef");
         assert_eq!((chain.first, flags), (PayloadType::NOTIFY, 5));
         assert!(reassembly.deadline().is_none());
     }
 
     #[test]
-    fn duplicates_zero_numbers_and_numbers_past_the_total_are_not_wanted() {
+    fn rejects_duplicate_and_out_of_range_fragments() {
         let now = Instant::now();
         let mut reassembly = Reassembly::default();
-        assert!(!reassembly.wants(7, at(0, 3)));
-        assert!(!reassembly.wants(7, at(4, 3)));
-        assert!(!reassembly.wants(7, at(1, MAXIMUM_FRAGMENTS + 1)));
-        assert!(reassembly.store(now, part(1, 3, b"a")).is_none());
-        assert!(!reassembly.wants(7, at(1, 3)));
+        assert!(!reassembly.accepts(7, fragment_number(0, 3)));
+        assert!(!reassembly.accepts(7, fragment_number(4, 3)));
+        assert!(!reassembly.accepts(7, fragment_number(1, MAX_FRAGMENTS + 1)));
+        assert!(reassembly.store(now, fragment(1, 3, b"a")).is_none());
+        assert!(!reassembly.accepts(7, fragment_number(1, 3)));
     }
 
     #[test]
     fn a_larger_total_restarts_and_a_smaller_one_is_ignored() {
         let now = Instant::now();
         let mut reassembly = Reassembly::default();
-        reassembly.store(now, part(1, 2, b"old"));
-        assert!(reassembly.store(now, part(2, 3, b"b")).is_none());
-        assert!(!reassembly.wants(7, at(1, 2)));
-        reassembly.store(now, part(3, 3, b"c"));
-        let (chain, _) = reassembly.store(now, part(1, 3, b"a")).expect("complete");
-        assert_eq!(chain.octets.as_slice(), b"abc");
+        reassembly.store(now, fragment(1, 2, b"old"));
+        assert!(reassembly.store(now, fragment(2, 3, b"b")).is_none());
+        assert!(!reassembly.accepts(7, fragment_number(1, 2)));
+        reassembly.store(now, fragment(3, 3, b"c"));
+        let (chain, _) = reassembly
+            .store(now, fragment(1, 3, b"a"))
+            .expect("complete");
+        assert_eq!(chain.bytes.as_slice(), b"abc");
     }
 
     #[test]
-    fn a_part_can_take_the_place_of_another_also_in_a_whole_message() {
+    fn replaces_fragment_of_complete_message() {
         let now = Instant::now();
         let mut reassembly = Reassembly::default();
-        for octets in [&b"forged"[..], b"c"] {
-            reassembly.keep(now, part(2, 2, octets));
-            reassembly.keep(now, part(1, 2, b"ab"));
-            assert_eq!(reassembly.octets(), 2 + octets.len());
+        for bytes in [&b"forged"[..], b"c"] {
+            reassembly.insert_or_replace(now, fragment(2, 2, bytes));
+            reassembly.insert_or_replace(now, fragment(1, 2, b"ab"));
+            assert_eq!(reassembly.buffered_bytes(), 2 + bytes.len());
         }
-        let (chain, _) = reassembly.whole().expect("complete");
-        assert_eq!(chain.octets.as_slice(), b"abc");
+        let (chain, _) = reassembly.assemble().expect("complete");
+        assert_eq!(chain.bytes.as_slice(), b"abc");
     }
 
     #[test]
-    fn octets_and_life_are_bounded() {
+    fn enforces_size_limit_and_timeout() {
         let now = Instant::now();
         let mut reassembly = Reassembly::default();
-        for number in 1..MAXIMUM_FRAGMENTS {
-            reassembly.store(now, part(number, MAXIMUM_FRAGMENTS, &[0; 4096]));
-            assert!(reassembly.octets() <= MAXIMUM_OCTETS);
+        for number in 1..MAX_FRAGMENTS {
+            reassembly.store(now, fragment(number, MAX_FRAGMENTS, &[0; 4096]));
+            assert!(reassembly.buffered_bytes() <= MAX_REASSEMBLED_LEN);
         }
         reassembly.clear();
-        reassembly.store(now, part(1, 2, b"a"));
-        reassembly.handle_timeout(now + LIFETIME);
+        reassembly.store(now, fragment(1, 2, b"a"));
+        reassembly.handle_timeout(now + REASSEMBLY_TIMEOUT);
         assert!(reassembly.deadline().is_none());
     }
 }

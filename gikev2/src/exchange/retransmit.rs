@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Turn;
+use super::ExchangeContext;
 use crate::Entropy;
 use crate::wire::{ExchangeType, Header};
 
@@ -15,97 +15,100 @@ use crate::wire::{ExchangeType, Header};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetransmissionPolicy {
     /// Timeout before the first retransmission.
-    pub initial: Duration,
+    pub initial_timeout: Duration,
     /// Maximum timeout between retransmissions.
-    pub maximum: Duration,
+    pub max_timeout: Duration,
     /// Number of retransmissions before the exchange fails.
-    pub repetitions: u32,
+    pub max_retransmissions: u32,
 }
 
 impl Default for RetransmissionPolicy {
     fn default() -> Self {
         Self {
-            initial: Duration::from_millis(500),
-            maximum: Duration::from_secs(8),
-            repetitions: 7,
+            initial_timeout: Duration::from_millis(500),
+            max_timeout: Duration::from_secs(8),
+            max_retransmissions: 7,
         }
     }
 }
 
 impl RetransmissionPolicy {
     /// Returns the timeout before retransmission number `attempt` (zero-based), with ±25% jitter.
-    pub fn wait(&self, repetition: u32, entropy: &mut dyn Entropy) -> Duration {
-        let mut wait = self.initial;
-        for _ in 0..repetition {
-            wait = wait.saturating_add(wait / 2);
-            if wait >= self.maximum {
+    pub fn backoff(&self, attempt: u32, entropy: &mut dyn Entropy) -> Duration {
+        let mut timeout = self.initial_timeout;
+        for _ in 0..attempt {
+            timeout = timeout.saturating_add(timeout / 2);
+            if timeout >= self.max_timeout {
                 break;
             }
         }
-        let wait = wait.min(self.maximum);
+        let timeout = timeout.min(self.max_timeout);
         let mut random = [0u8; 2];
         entropy.fill(&mut random);
-        let spread = u32::from(u16::from_be_bytes(random));
+        let jitter = u32::from(u16::from_be_bytes(random));
         // Scale the timeout by a factor between 3/4 and 5/4: 49152/65536 plus up to 32767/65536.
-        wait.saturating_mul(49_152 + spread / 2) / 65_536
+        timeout.saturating_mul(49_152 + jitter / 2) / 65_536
     }
 }
 
 /// The first retransmission that is also sent in small fragments.
-const FIRST_SMALL: u32 = 2;
+const FIRST_REFRAGMENTED_ATTEMPT: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
-pub struct Outstanding {
+pub struct OutstandingRequest {
     datagrams: Vec<Vec<u8>>,
     /// The same request in minimum-size fragments, or empty if there is no such fallback.
-    small: Vec<Vec<u8>>,
-    repetition: u32,
+    small_fragments: Vec<Vec<u8>>,
+    retransmissions: u32,
     deadline: Instant,
 }
 
 /// A locally initiated exchange that is awaiting its response. An IKE SA has at most one
 /// (RFC 7296 §2.3).
-pub(crate) struct Asked {
+pub(crate) struct PendingExchange {
     pub(crate) exchange: ExchangeType,
     pub(crate) message_id: u32,
-    pub(crate) outstanding: Outstanding,
+    pub(crate) outstanding: OutstandingRequest,
 }
 
-impl Asked {
-    pub(crate) fn is_answered_by(&self, header: &Header) -> bool {
+impl PendingExchange {
+    pub(crate) fn matches_response(&self, header: &Header) -> bool {
         (self.exchange, self.message_id) == (header.exchange, header.message_id)
     }
 }
 
 /// The action to take after checking a request's retransmission timer.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum RetransmitAction {
     /// The timer has not expired yet.
-    NotYet,
+    Wait,
     /// Send [`OutstandingRequest::datagrams`] again.
-    Repeat,
+    Resend,
     /// The retransmission limit has been reached.
     GiveUp,
 }
 
-impl Outstanding {
+impl OutstandingRequest {
     /// Starts the retransmission timer for `datagrams`, which the caller is about to send.
     pub fn new(
         datagrams: Vec<Vec<u8>>,
         policy: &RetransmissionPolicy,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
     ) -> Self {
         Self {
             datagrams,
-            small: Vec::new(),
-            repetition: 0,
-            deadline: turn.now + policy.wait(0, turn.entropy),
+            small_fragments: Vec::new(),
+            retransmissions: 0,
+            deadline: cx.now + policy.backoff(0, cx.entropy),
         }
     }
 
     /// Adds a copy of the request in small fragments, for use in later retransmissions.
-    pub(crate) fn or_small(self, small: Vec<Vec<u8>>) -> Self {
-        Self { small, ..self }
+    pub(crate) fn with_small_fragments(self, small_fragments: Vec<Vec<u8>>) -> Self {
+        Self {
+            small_fragments,
+            ..self
+        }
     }
 
     /// Returns the datagrams to send for the current attempt, without the non-ESP marker.
@@ -114,12 +117,12 @@ impl Outstanding {
     /// original datagrams are still needed: if the exchange changed the peer's keys, it can only
     /// recognize an identical retransmission.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
-        let small: &[Vec<u8>] = if self.repetition < FIRST_SMALL {
+        let small_fragments: &[Vec<u8>] = if self.retransmissions < FIRST_REFRAGMENTED_ATTEMPT {
             &[]
         } else {
-            &self.small
+            &self.small_fragments
         };
-        [small, &self.datagrams].concat()
+        [small_fragments, &self.datagrams].concat()
     }
 
     /// Returns the time at which [`Self::handle_timeout`] must be called.
@@ -133,16 +136,16 @@ impl Outstanding {
         policy: &RetransmissionPolicy,
         now: Instant,
         entropy: &mut dyn Entropy,
-    ) -> Due {
+    ) -> RetransmitAction {
         if now < self.deadline {
-            return Due::NotYet;
+            return RetransmitAction::Wait;
         }
-        if self.repetition >= policy.repetitions {
-            return Due::GiveUp;
+        if self.retransmissions >= policy.max_retransmissions {
+            return RetransmitAction::GiveUp;
         }
-        self.repetition += 1;
-        self.deadline = now + policy.wait(self.repetition, entropy);
-        Due::Repeat
+        self.retransmissions += 1;
+        self.deadline = now + policy.backoff(self.retransmissions, entropy);
+        RetransmitAction::Resend
     }
 }
 
@@ -153,30 +156,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_stay_within_a_quarter_and_stop_at_the_maximum() {
+    fn backoff_grows_with_jitter_up_to_maximum() {
         let policy = RetransmissionPolicy::default();
         assert_eq!(
-            policy.wait(0, &mut constant_entropy(0)),
+            policy.backoff(0, &mut constant_entropy(0)),
             Duration::from_millis(375)
         );
-        assert!(policy.wait(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
+        assert!(policy.backoff(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
         assert!(
-            policy.wait(2, &mut constant_entropy(0)) > policy.wait(1, &mut constant_entropy(0))
+            policy.backoff(2, &mut constant_entropy(0))
+                > policy.backoff(1, &mut constant_entropy(0))
         );
-        assert!(policy.wait(1000, &mut constant_entropy(0xff)) <= Duration::from_secs(10));
+        assert!(policy.backoff(1000, &mut constant_entropy(0xff)) <= Duration::from_secs(10));
     }
 
     #[test]
-    fn a_request_is_repeated_the_given_number_of_times_and_then_given_up() {
+    fn gives_up_after_max_retransmissions() {
         let policy = RetransmissionPolicy {
-            repetitions: 3,
+            max_retransmissions: 3,
             ..RetransmissionPolicy::default()
         };
         let mut entropy = constant_entropy(1);
-        let mut outstanding = Outstanding::new(
+        let mut outstanding = OutstandingRequest::new(
             vec![vec![1]],
             &policy,
-            &mut Turn {
+            &mut ExchangeContext {
                 now: Instant::now(),
                 entropy: &mut entropy,
             },
@@ -184,19 +188,19 @@ mod tests {
         let before = outstanding.deadline() - Duration::from_millis(1);
         assert_eq!(
             outstanding.handle_timeout(&policy, before, &mut entropy),
-            Due::NotYet
+            RetransmitAction::Wait
         );
         for _ in 0..3 {
             let now = outstanding.deadline();
             assert_eq!(
                 outstanding.handle_timeout(&policy, now, &mut entropy),
-                Due::Repeat
+                RetransmitAction::Resend
             );
         }
         let now = outstanding.deadline();
         assert_eq!(
             outstanding.handle_timeout(&policy, now, &mut entropy),
-            Due::GiveUp
+            RetransmitAction::GiveUp
         );
     }
 }

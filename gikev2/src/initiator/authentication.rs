@@ -1,7 +1,7 @@
 //! The member's side of GSA_AUTH and childless IKE_AUTH: authenticates the member and verifies that
 //! the key server is authorized (RFC 9838 §2.3.1, §2.3.3).
 
-use crate::exchange::authentication::{AuthenticationError, Credentials, Proofs, Transcript};
+use crate::exchange::authentication::{AuthContext, AuthenticationError, Credentials, Transcript};
 use crate::exchange::key_schedule::Role;
 use crate::exchange::payloads::Payloads;
 use crate::wire::{
@@ -9,30 +9,38 @@ use crate::wire::{
 };
 
 use super::registration::unwrap_registration;
-use super::state::{Keyed, Pending, Secured, State};
+use super::state::{AuthenticatedSa, KeyedSa, PendingRequest, State};
 use super::{
-    Config, Event, Initiator, InitiatorError, Purpose, Refusal, RegistrationParameters, Turn,
+    Config, Event, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError,
+    RegistrationParameters, RegistrationRejection,
 };
 
 impl Initiator {
     /// Sends the GSA_AUTH or childless IKE_AUTH request.
     pub(super) fn send_authentication(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut keyed: Box<Keyed>,
+        cx: &mut ExchangeContext<'_>,
+        mut sa: Box<KeyedSa>,
     ) -> Result<(), InitiatorError> {
-        let own = &self.config.identity;
-        let proofs = Proofs {
-            schedule: &keyed.schedule,
-            transcript: &keyed.transcript,
-            message_id: self.own_requests.next(),
+        let local_identity = &self.config.identity;
+        let auth_context = AuthContext {
+            schedule: &sa.schedule,
+            transcript: &sa.transcript,
+            message_id: self.request_ids.peek(),
         };
-        let mut payloads = vec![Payload::IdentificationInitiator(own.clone())];
+        let mut payloads = vec![Payload::IdentificationInitiator(local_identity.clone())];
         let authentication = match &self.config.credentials {
-            Credentials::PreSharedKey(key) => proofs.prove_shared_key(Role::Initiator, own, key),
+            Credentials::PreSharedKey(key) => {
+                auth_context.create_shared_key_auth(Role::Initiator, local_identity, key)
+            }
             Credentials::Certificate(credentials) => {
-                let (certificates, authentication) = proofs
-                    .prove_certificate(Role::Initiator, own, credentials, &keyed.peer.hashes)
+                let (certificates, authentication) = auth_context
+                    .create_certificate_auth(
+                        Role::Initiator,
+                        local_identity,
+                        credentials,
+                        &sa.peer.hashes,
+                    )
                     .map_err(InitiatorError::Authentication)?;
                 payloads.extend(certificates);
                 payloads.push(Payload::CertificateRequest(
@@ -43,103 +51,103 @@ impl Initiator {
         };
         payloads.push(Payload::Authentication(authentication));
         let exchange = match &self.config.purpose {
-            Purpose::Registration(parameters) => {
-                if !keyed.schedule.suite().key_wrap {
+            IkeSaPurpose::Registration(parameters) => {
+                if !sa.schedule.suite().key_wrap {
                     return Err(InitiatorError::NoProposalChosen);
                 }
-                let ours = keyed.peer.ours;
-                payloads.extend(registration_payloads(&self.config, parameters, ours));
+                let is_getvpn = sa.peer.is_getvpn;
+                payloads.extend(registration_payloads(&self.config, parameters, is_getvpn));
                 ExchangeType::GSA_AUTH
             }
-            Purpose::ChildlessAuthentication => {
-                if !keyed.peer.childless {
-                    return Err(InitiatorError::PayloadSet(
+            IkeSaPurpose::ChildlessAuthentication => {
+                if !sa.peer.childless {
+                    return Err(InitiatorError::InvalidPayloads(
                         "the peer does not support childless IKE_AUTH",
                     ));
                 }
                 ExchangeType::IKE_AUTH
             }
         };
-        self.send_request(turn, &mut keyed, exchange, &payloads)?;
-        self.state = State::Authenticating(keyed);
+        self.send_request(cx, &mut sa, exchange, &payloads)?;
+        self.state = State::Authenticating(sa);
         Ok(())
     }
 
     /// Handles the GSA_AUTH or IKE_AUTH response.
-    pub(super) fn handle_authentication_answer(
+    pub(super) fn handle_auth_response(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut keyed: Box<Keyed>,
+        cx: &mut ExchangeContext<'_>,
+        mut sa: Box<KeyedSa>,
         message_id: u32,
-        answer: Payloads,
+        response: Payloads,
     ) {
-        if answer.authentication.is_none()
-            && let Some(notify) = answer.error()
+        if response.authentication.is_none()
+            && let Some(notify) = response.error()
         {
             return self.fail(match notify.notify_type {
-                NotifyType::AUTHENTICATION_FAILED => InitiatorError::RefusedByPeer,
-                other => InitiatorError::Notified(other),
+                NotifyType::AUTHENTICATION_FAILED => InitiatorError::RejectedByPeer,
+                other => InitiatorError::ErrorNotify(other),
             });
         }
-        let identity = match self.authenticate(&keyed, message_id, &answer) {
+        let identity = match self.authenticate(&sa, message_id, &response) {
             Ok(identity) => identity,
             Err(error) => {
                 // Notify the key server once, without waiting for a response (RFC 7296 §2.21.2).
                 let payloads = [Payload::notification(NotifyType::AUTHENTICATION_FAILED)];
-                let _ = self.send_request(turn, &mut keyed, ExchangeType::INFORMATIONAL, &payloads);
+                let _ = self.send_request(cx, &mut sa, ExchangeType::INFORMATIONAL, &payloads);
                 return self.fail(InitiatorError::Authentication(error));
             }
         };
-        keyed.transcript = Transcript::default();
-        let secured = Box::new(Secured {
-            keyed: *keyed,
+        sa.transcript = Transcript::default();
+        let authenticated_sa = Box::new(AuthenticatedSa {
+            keyed_sa: *sa,
             identity,
             registered: false,
         });
         match &self.config.purpose {
-            Purpose::ChildlessAuthentication => {
+            IkeSaPurpose::ChildlessAuthentication => {
                 self.events.push_back(Event::Authenticated {
-                    peer: secured.identity.clone(),
+                    peer: authenticated_sa.identity.clone(),
                 });
-                self.state = State::Established(secured, Pending::Nothing);
+                self.state = State::Established(authenticated_sa, PendingRequest::Idle);
             }
-            Purpose::Registration(parameters) => {
+            IkeSaPurpose::Registration(parameters) => {
                 let parameters = parameters.clone();
-                self.conclude_registration(turn, secured, &parameters, answer);
+                self.finish_registration(cx, authenticated_sa, &parameters, response);
             }
         }
     }
 
     /// Processes an authenticated registration response and emits the resulting event.
-    pub(super) fn conclude_registration(
+    pub(super) fn finish_registration(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut secured: Box<Secured>,
+        cx: &mut ExchangeContext<'_>,
+        mut authenticated_sa: Box<AuthenticatedSa>,
         parameters: &RegistrationParameters,
-        answer: Payloads,
+        response: Payloads,
     ) {
-        let refusal = answer.error().map(|notify| notify.notify_type);
-        if let Some(notify_type) = refusal {
-            let Some(refusal) = Refusal::from_notify_type(notify_type) else {
-                return self.fail(InitiatorError::Notified(notify_type));
+        let rejection = response.error().map(|notify| notify.notify_type);
+        if let Some(notify_type) = rejection {
+            let Some(rejection) = RegistrationRejection::from_notify_type(notify_type) else {
+                return self.fail(InitiatorError::ErrorNotify(notify_type));
             };
-            self.state = State::Established(secured, Pending::Nothing);
-            return self.events.push_back(Event::Refused(refusal));
+            self.state = State::Established(authenticated_sa, PendingRequest::Idle);
+            return self.events.push_back(Event::Rejected(rejection));
         }
-        let stated = answer.policy.clone();
-        match unwrap_registration(&secured, parameters, answer) {
+        let received_policy = response.policy.clone();
+        match unwrap_registration(&authenticated_sa, parameters, response) {
             Ok(registration) => {
-                secured.registered = true;
-                self.state = State::Established(secured, Pending::Nothing);
+                authenticated_sa.registered = true;
+                self.state = State::Established(authenticated_sa, PendingRequest::Idle);
                 self.events
                     .push_back(Event::Registered(Box::new(registration)));
             }
-            Err(InitiatorError::Keys(rule)) => {
-                secured.registered = false;
-                self.state = State::Established(secured, Pending::Nothing);
-                self.leave(turn.now, &parameters.group, true, turn.entropy);
-                self.refused_policy = stated;
-                self.events.push_back(Event::Unusable(rule));
+            Err(InitiatorError::InvalidPolicyOrKeys(reason)) => {
+                authenticated_sa.registered = false;
+                self.state = State::Established(authenticated_sa, PendingRequest::Idle);
+                self.leave(cx.now, &parameters.group, true, cx.entropy);
+                self.rejected_policy = received_policy;
+                self.events.push_back(Event::RegistrationUnusable(reason));
             }
             Err(error) => self.fail(error),
         }
@@ -148,11 +156,12 @@ impl Initiator {
     /// Checks that the key server's identity is allowed, then verifies its AUTH payload.
     fn authenticate(
         &self,
-        keyed: &Keyed,
+        sa: &KeyedSa,
         message_id: u32,
-        answer: &Payloads,
+        response: &Payloads,
     ) -> Result<Identification, AuthenticationError> {
-        let (Some(identity), Some(authentication)) = (&answer.responder, &answer.authentication)
+        let (Some(identity), Some(authentication)) =
+            (&response.responder, &response.authentication)
         else {
             return Err(AuthenticationError::Missing);
         };
@@ -160,18 +169,29 @@ impl Initiator {
         if !allowed.iter().any(|pattern| pattern.matches(identity)) {
             return Err(AuthenticationError::IdentityNotAllowed);
         }
-        let proofs = Proofs {
-            schedule: &keyed.schedule,
-            transcript: &keyed.transcript,
+        let auth_context = AuthContext {
+            schedule: &sa.schedule,
+            transcript: &sa.transcript,
             message_id,
         };
         match (&self.config.credentials, authentication) {
             (Credentials::PreSharedKey(key), Authentication::SharedKey(mic)) => {
-                proofs.verify_shared_key(Role::Responder, (identity, answer.reserved), key, mic)?;
+                auth_context.verify_shared_key(
+                    Role::Responder,
+                    (identity, response.reserved),
+                    key,
+                    mic,
+                )?;
             }
             (Credentials::Certificate(credentials), Authentication::Signature { .. }) => {
                 let (anchors, unix_time) = (&credentials.trust_anchors, self.unix_time);
-                proofs.verify_certificate(Role::Responder, identity, answer, anchors, unix_time)?;
+                auth_context.verify_certificate(
+                    Role::Responder,
+                    identity,
+                    response,
+                    anchors,
+                    unix_time,
+                )?;
             }
             (_, other) => return Err(AuthenticationError::Method(other.method())),
         }
@@ -183,11 +203,11 @@ impl Initiator {
 pub(super) fn registration_payloads(
     config: &Config,
     parameters: &RegistrationParameters,
-    ours: bool,
+    is_getvpn: bool,
 ) -> Vec<Payload> {
     let mut payloads = vec![Payload::GroupIdentification(parameters.group.clone())];
     let capabilities = match config.third_party_capabilities.as_slice() {
-        others if !ours && !others.is_empty() => others,
+        third_party if !is_getvpn && !third_party.is_empty() => third_party,
         _ => &parameters.capabilities,
     };
     if !capabilities.is_empty() {
@@ -199,12 +219,12 @@ pub(super) fn registration_payloads(
     if let Some(sender_ids) = parameters.sender_ids {
         payloads.push(Payload::Notify(Notify::group_sender(sender_ids)));
     }
-    if parameters.acknowledges && ours {
+    if parameters.supports_rekey_acks && is_getvpn {
         payloads.push(Payload::notification(
             NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT,
         ));
     }
-    if !parameters.used_traffic_keys.is_empty() && ours {
+    if !parameters.used_traffic_keys.is_empty() && is_getvpn {
         payloads.push(Payload::Notify(Notify::traffic_keys_used(
             &parameters.used_traffic_keys,
         )));

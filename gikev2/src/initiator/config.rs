@@ -16,7 +16,7 @@ pub struct Config {
     /// successfully.
     pub key_server_identities: Vec<IdentityPattern>,
     /// The exchange to run after the key exchange.
-    pub purpose: Purpose,
+    pub purpose: IkeSaPurpose,
     /// The IKE SA proposals to offer, in order of preference.
     pub proposals: Vec<IkeProposal>,
     /// Whether to announce the getvpn private extensions ([`crate::wire::private`]). Without them,
@@ -56,7 +56,7 @@ impl Config {
         identity: Identification,
         credentials: Credentials,
         key_server_identities: Vec<IdentityPattern>,
-        purpose: Purpose,
+        purpose: IkeSaPurpose,
     ) -> Self {
         Self {
             identity,
@@ -76,7 +76,7 @@ impl Config {
 
 /// The purpose of an IKE SA.
 #[derive(Debug, Clone)]
-pub enum Purpose {
+pub enum IkeSaPurpose {
     /// Join a group with GSA_AUTH (RFC 9838 §2.3).
     Registration(RegistrationParameters),
     /// Only authenticate, using childless IKE_AUTH (RFC 6023). Works with standard IKEv2
@@ -94,7 +94,7 @@ pub struct RegistrationParameters {
     /// The number of Sender-IDs to request, or `None` for a receive-only member.
     pub sender_ids: Option<u32>,
     /// Whether this member supports rekey acknowledgements.
-    pub acknowledges: bool,
+    pub supports_rekey_acks: bool,
     /// Data SAs on which this member is close to the policy's usage limit. Only reported to getvpn
     /// key servers.
     pub used_traffic_keys: Vec<Spi>,

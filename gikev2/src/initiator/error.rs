@@ -7,8 +7,8 @@ use crate::wire::{ExchangeType, NotifyType, ParseError};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorError {
     /// The key server did not respond to the request or any retransmission.
-    #[error("no answer from the key server ({exchange}){}", hint(*exchange))]
-    NoAnswer {
+    #[error("no answer from the key server ({exchange}){}", mtu_hint(*exchange))]
+    NoResponse {
         /// The exchange that timed out.
         exchange: ExchangeType,
     },
@@ -22,10 +22,10 @@ pub enum InitiatorError {
     TooManyRetries,
     /// The key server responded with an error notification.
     #[error("the key server responded with {0}")]
-    Notified(NotifyType),
+    ErrorNotify(NotifyType),
     /// The key server responded with AUTHENTICATION_FAILED.
     #[error("the key server refused our identity or credentials")]
-    RefusedByPeer,
+    RejectedByPeer,
     /// The key server did not authenticate with an allowed identity.
     #[error("the key server could not be authenticated")]
     Authentication(#[source] AuthenticationError),
@@ -34,10 +34,10 @@ pub enum InitiatorError {
     Malformed(#[source] ParseError),
     /// An authenticated message has a missing or unexpected payload.
     #[error("missing or unexpected payloads from the key server: {0}")]
-    PayloadSet(&'static str),
+    InvalidPayloads(&'static str),
     /// The policy is invalid, or the keys do not match the policy or cannot be unwrapped.
     #[error("the key server's policy and keys cannot be used: {0}")]
-    Keys(&'static str),
+    InvalidPolicyOrKeys(&'static str),
     /// No request can be built from the configuration, for example because it has no usable key
     /// exchange.
     #[error("the configuration cannot be used: {0}")]
@@ -46,8 +46,8 @@ pub enum InitiatorError {
 
 /// Returns an MTU troubleshooting hint if the short IKE_SA_INIT exchange succeeded but a later,
 /// larger exchange timed out.
-fn hint(unanswered: ExchangeType) -> &'static str {
-    match unanswered {
+fn mtu_hint(exchange: ExchangeType) -> &'static str {
+    match exchange {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {
             ", though it answers short messages: if large packets do not get through, make sure that the path MTU is at least 1280"
         }

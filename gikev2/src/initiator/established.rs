@@ -6,21 +6,21 @@ use std::time::Instant;
 use crate::Entropy;
 use crate::crypto::digest::sha256;
 use crate::exchange::key_schedule::Role;
-use crate::exchange::message_id::Position;
+use crate::exchange::message_id::WindowPosition;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::protect::{self, Opened};
-use crate::wire::payload::Chain;
+use crate::exchange::protect::{self, OpenOutcome};
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
-    Delete, ExchangeType, Identification, Message, Notify, NotifyType, Payload, Protected,
+    Delete, ExchangeType, Identification, Message, Notify, NotifyType, Payload, ProtectedPayload,
 };
 
 use super::authentication::registration_payloads;
 use super::inband;
-use super::state::{Keyed, Pending, State};
-use super::{Event, Initiator, InitiatorError, RegistrationParameters, Turn};
+use super::state::{KeyedSa, PendingRequest, State};
+use super::{Event, ExchangeContext, Initiator, InitiatorError, RegistrationParameters};
 
 /// The last response sent, cached for retransmitted requests.
-pub(super) struct Answered {
+pub(super) struct CachedResponse {
     message_id: u32,
     datagrams: Vec<Vec<u8>>,
 }
@@ -34,13 +34,13 @@ impl Initiator {
         parameters: RegistrationParameters,
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let keyed = self.state.keyed();
-        let Some(keyed) = keyed.filter(|keyed| keyed.schedule.suite().key_wrap) else {
+        let sa = self.state.keyed_sa();
+        let Some(sa) = sa.filter(|sa| sa.schedule.suite().key_wrap) else {
             return false;
         };
-        let payloads = registration_payloads(&self.config, &parameters, keyed.peer.ours);
-        let pending = Pending::Register(Box::new(parameters));
-        self.ask(Turn { now, entropy }, pending, &payloads)
+        let payloads = registration_payloads(&self.config, &parameters, sa.peer.is_getvpn);
+        let pending = PendingRequest::Register(Box::new(parameters));
+        self.try_send_request(ExchangeContext { now, entropy }, pending, &payloads)
     }
 
     /// Leaves `group`. Sends NO_PROPOSAL_CHOSEN if `policy_rejected` is set, and
@@ -49,10 +49,10 @@ impl Initiator {
         &mut self,
         now: Instant,
         group: &Identification,
-        unacceptable: bool,
+        policy_rejected: bool,
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let reason = if unacceptable {
+        let reason = if policy_rejected {
             NotifyType::NO_PROPOSAL_CHOSEN
         } else {
             NotifyType::REGISTRATION_FAILED
@@ -61,156 +61,182 @@ impl Initiator {
             Payload::GroupIdentification(group.clone()),
             Payload::notification(reason),
         ];
-        self.ask(Turn { now, entropy }, Pending::Leave, &payloads)
+        self.try_send_request(
+            ExchangeContext { now, entropy },
+            PendingRequest::Leave,
+            &payloads,
+        )
     }
 
     /// Sends a liveness check. [`Event::Failed`] is emitted if the key server does not respond.
     /// Returns `false` if the request cannot be sent now.
     pub fn probe(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
-        self.ask(Turn { now, entropy }, Pending::Probe, &[])
+        self.try_send_request(ExchangeContext { now, entropy }, PendingRequest::Probe, &[])
     }
 
     /// Deletes the IKE SA. Returns `false` if the request cannot be sent now.
     pub fn delete(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let payloads = [Payload::Delete(Delete::IkeSa)];
-        self.ask(Turn { now, entropy }, Pending::Delete, &payloads)
+        self.try_send_request(
+            ExchangeContext { now, entropy },
+            PendingRequest::Delete,
+            &payloads,
+        )
     }
 
     /// Sends a request if the IKE SA is established and no other request is in flight.
-    fn ask(&mut self, mut turn: Turn<'_>, pending: Pending, payloads: &[Payload]) -> bool {
-        let mut secured = match std::mem::replace(&mut self.state, State::Closed) {
-            State::Established(secured, Pending::Nothing) => secured,
+    fn try_send_request(
+        &mut self,
+        mut cx: ExchangeContext<'_>,
+        pending: PendingRequest,
+        payloads: &[Payload],
+    ) -> bool {
+        let mut authenticated_sa = match std::mem::replace(&mut self.state, State::Closed) {
+            State::Established(authenticated_sa, PendingRequest::Idle) => authenticated_sa,
             other => {
                 self.state = other;
                 return false;
             }
         };
         let exchange = match pending {
-            Pending::Register(_) | Pending::Leave => ExchangeType::GSA_REGISTRATION,
-            Pending::Probe | Pending::Delete | Pending::Nothing => ExchangeType::INFORMATIONAL,
+            PendingRequest::Register(_) | PendingRequest::Leave => ExchangeType::GSA_REGISTRATION,
+            PendingRequest::Probe | PendingRequest::Delete | PendingRequest::Idle => {
+                ExchangeType::INFORMATIONAL
+            }
         };
         let sent = self
-            .send_request(&mut turn, &mut secured.keyed, exchange, payloads)
+            .send_request(&mut cx, &mut authenticated_sa.keyed_sa, exchange, payloads)
             .is_ok();
-        self.state = State::Established(secured, if sent { pending } else { Pending::Nothing });
+        self.state = State::Established(
+            authenticated_sa,
+            if sent { pending } else { PendingRequest::Idle },
+        );
         sent
     }
 
     /// Handles the response to the in-flight request.
-    pub(super) fn handle_answer(&mut self, turn: &mut Turn<'_>, message: &Message<'_>) {
+    pub(super) fn handle_response(&mut self, cx: &mut ExchangeContext<'_>, message: &Message<'_>) {
         let header = message.header;
-        let asked = self.outstanding.as_ref();
-        if !asked.is_some_and(|asked| asked.is_answered_by(&header)) {
+        let pending_exchange = self.outstanding.as_ref();
+        if !pending_exchange
+            .is_some_and(|pending_exchange| pending_exchange.matches_response(&header))
+        {
             return;
         }
-        let Some(Keyed { schedule, peer, .. }) = self.state.keyed() else {
+        let Some(KeyedSa { schedule, peer, .. }) = self.state.keyed_sa() else {
             return;
         };
-        if matches!(message.protected, Some(Protected::Fragment(_))) && !peer.fragmentation {
+        if matches!(message.protected, Some(ProtectedPayload::Fragment(_))) && !peer.fragmentation {
             return;
         }
-        let Opened::Complete(chain, flags) = schedule.open(turn.now, message, &mut self.reassembly)
+        let OpenOutcome::Complete(chain, flags) =
+            schedule.open(cx.now, message, &mut self.reassembly)
         else {
             return;
         };
         self.outstanding = None;
-        let answer = match Payloads::read(&chain, peer.private()) {
-            Ok(answer) => Payloads {
-                reserved: chain.reserved_of(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
-                ..answer
+        let response = match Payloads::parse(&chain, peer.private_use()) {
+            Ok(response) => Payloads {
+                reserved: chain
+                    .id_reserved_bytes(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
+                ..response
             },
             Err(error) => return self.fail(InitiatorError::Malformed(error)),
         };
         match std::mem::replace(&mut self.state, State::Closed) {
-            State::Intermediate(mut keyed, key_exchange) => {
-                let folded = keyed.schedule.fold(Role::Responder, &header, flags, &chain);
-                let next = folded
-                    .map_err(|_| InitiatorError::PayloadSet("IKE_INTERMEDIATE is too long"))
+            State::Intermediate(mut sa, key_exchange) => {
+                let updated = sa
+                    .schedule
+                    .update_int_auth(Role::Responder, &header, flags, &chain);
+                let next = updated
+                    .map_err(|_| InitiatorError::InvalidPayloads("IKE_INTERMEDIATE is too long"))
                     .and_then(|()| {
-                        self.handle_intermediate_answer(turn, keyed, &key_exchange, &answer)
+                        self.handle_intermediate_response(cx, sa, &key_exchange, &response)
                     });
                 if let Err(error) = next {
                     self.fail(error);
                 }
             }
-            State::Authenticating(keyed) => {
-                self.handle_authentication_answer(turn, keyed, header.message_id, answer);
+            State::Authenticating(sa) => {
+                self.handle_auth_response(cx, sa, header.message_id, response);
             }
-            State::Established(secured, Pending::Register(parameters)) => {
-                self.conclude_registration(turn, secured, &parameters, answer);
+            State::Established(authenticated_sa, PendingRequest::Register(parameters)) => {
+                self.finish_registration(cx, authenticated_sa, &parameters, response);
             }
-            State::Established(mut secured, Pending::Leave) => {
-                secured.registered = false;
-                self.state = State::Established(secured, Pending::Nothing);
+            State::Established(mut authenticated_sa, PendingRequest::Leave) => {
+                authenticated_sa.registered = false;
+                self.state = State::Established(authenticated_sa, PendingRequest::Idle);
                 self.events.push_back(Event::Left);
             }
-            State::Established(_, Pending::Delete) => self.close(Event::Deleted),
-            State::Established(secured, Pending::Probe | Pending::Nothing) => {
-                self.state = State::Established(secured, Pending::Nothing);
+            State::Established(_, PendingRequest::Delete) => self.close(Event::Deleted),
+            State::Established(authenticated_sa, PendingRequest::Probe | PendingRequest::Idle) => {
+                self.state = State::Established(authenticated_sa, PendingRequest::Idle);
             }
-            State::Opening(_) | State::Closed => {}
+            State::SaInit(_) | State::Closed => {}
         }
     }
 
     /// Handles a request from the key server: a liveness check, a Delete or an in-band rekey.
     pub(super) fn handle_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         message: &Message<'_>,
-        octets: &[u8],
+        bytes: &[u8],
     ) {
         let header = message.header;
         match self.window.position(header.message_id) {
-            Position::Outside => return,
-            Position::Repeated => {
-                if let Some(answered) = &self.answered
-                    && answered.message_id == header.message_id
-                    && self.last_request == sha256(&[octets])
-                    && protect::asks_for_answer(message)
+            WindowPosition::Outside => return,
+            WindowPosition::Retransmitted => {
+                if let Some(cached) = &self.cached_response
+                    && cached.message_id == header.message_id
+                    && self.last_request_hash == sha256(&[bytes])
+                    && protect::is_unfragmented_or_first_fragment(message)
                 {
-                    let datagrams = answered.datagrams.clone();
+                    let datagrams = cached.datagrams.clone();
                     self.transmit(datagrams);
                 }
                 return;
             }
-            Position::Next => {}
+            WindowPosition::Next => {}
         }
-        let State::Established(secured, _) = &self.state else {
+        let State::Established(authenticated_sa, _) = &self.state else {
             return;
         };
-        let Keyed { schedule, peer, .. } = &secured.keyed;
-        let whole = matches!(message.protected, Some(Protected::Whole(_)));
+        let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+        let is_unfragmented = matches!(message.protected, Some(ProtectedPayload::Unfragmented(_)));
         let allowed = match header.exchange {
             // INFORMATIONAL and CREATE_CHILD_SA requests are short, so fragments of them are
             // ignored.
-            ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => whole,
-            ExchangeType::GSA_INBAND_REKEY => secured.registered && (whole || peer.fragmentation),
+            ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => is_unfragmented,
+            ExchangeType::GSA_INBAND_REKEY => {
+                authenticated_sa.registered && (is_unfragmented || peer.fragmentation)
+            }
             _ => false,
         };
         if !allowed {
             return;
         }
-        let opened = schedule.open(turn.now, message, &mut self.request_reassembly);
-        if matches!(opened, Opened::Complete(..) | Opened::Incomplete)
-            && protect::asks_for_answer(message)
+        let opened = schedule.open(cx.now, message, &mut self.request_reassembly);
+        if matches!(opened, OpenOutcome::Complete(..) | OpenOutcome::Incomplete)
+            && protect::is_unfragmented_or_first_fragment(message)
         {
-            self.last_request = sha256(&[octets]);
+            self.last_request_hash = sha256(&[bytes]);
         }
-        let Opened::Complete(chain, _) = opened else {
+        let OpenOutcome::Complete(chain, _) = opened else {
             return;
         };
         self.window.advance();
-        let request = match Payloads::read(&chain, peer.private()) {
+        let request = match Payloads::parse(&chain, peer.private_use()) {
             Ok(request) if header.exchange == ExchangeType::GSA_INBAND_REKEY => {
-                let stated = request.policy.clone();
-                let event = match inband::read(schedule, header.message_id, request) {
+                let received_policy = request.policy.clone();
+                let event = match inband::parse_rekey(schedule, header.message_id, request) {
                     Ok(rekey) => Event::Rekeyed(Box::new(rekey)),
-                    Err(rule) => {
-                        self.refused_policy = stated;
-                        Event::RekeyUnusable(rule)
+                    Err(reason) => {
+                        self.rejected_policy = received_policy;
+                        Event::RekeyUnusable(reason)
                     }
                 };
-                self.send_answer(header.exchange, header.message_id, &[]);
+                self.send_response(header.exchange, header.message_id, &[]);
                 return self.events.push_back(event);
             }
             other => other,
@@ -218,31 +244,35 @@ impl Initiator {
         let deleted = request
             .as_ref()
             .is_ok_and(|request| request.deletes.contains(&Delete::IkeSa));
-        let answer: Vec<Payload> = match request {
-            Err(error) => vec![Payload::Notify(Notify::malformed(error))],
+        let response: Vec<Payload> = match request {
+            Err(error) => vec![Payload::Notify(Notify::from_parse_error(error))],
             Ok(_) if header.exchange == ExchangeType::CREATE_CHILD_SA => {
                 vec![Payload::notification(NotifyType::NO_ADDITIONAL_SAS)]
             }
             Ok(_) => Vec::new(),
         };
-        self.send_answer(header.exchange, header.message_id, &answer);
+        self.send_response(header.exchange, header.message_id, &response);
         if deleted {
             self.close(Event::Deleted);
         }
     }
 
-    fn send_answer(&mut self, exchange: ExchangeType, message_id: u32, payloads: &[Payload]) {
+    fn send_response(&mut self, exchange: ExchangeType, message_id: u32, payloads: &[Payload]) {
         let header = self.header(exchange, true, message_id);
-        let State::Established(secured, _) = &mut self.state else {
+        let State::Established(authenticated_sa, _) = &mut self.state else {
             return;
         };
-        let Ok(chain) = Chain::write(payloads) else {
+        let Ok(chain) = PayloadChain::write(payloads) else {
             return;
         };
-        let Ok(datagrams) = secured.keyed.schedule.seal(&header, &chain, None) else {
+        let Ok(datagrams) = authenticated_sa
+            .keyed_sa
+            .schedule
+            .seal(&header, &chain, None)
+        else {
             return;
         };
-        self.answered = Some(Answered {
+        self.cached_response = Some(CachedResponse {
             message_id,
             datagrams: datagrams.clone(),
         });

@@ -1,7 +1,7 @@
 //! Events emitted by the initiator.
 
 use super::error::InitiatorError;
-use crate::exchange::delivery::{InbandRekey, Refusal, Registration};
+use crate::exchange::delivery::{InbandRekey, Registration, RegistrationRejection};
 use crate::wire::Identification;
 
 /// An event that the initiator reports to its caller.
@@ -10,13 +10,13 @@ pub enum Event {
     /// Registration succeeded. The caller should install the policy and keys.
     Registered(Box<Registration>),
     /// The authenticated key server rejected the registration. The IKE SA remains established.
-    Refused(Refusal),
+    Rejected(RegistrationRejection),
     /// The key server accepted the registration, but its policy or keys are invalid for the given
     /// reason.
     ///
     /// The initiator sends GSA_REGISTRATION with NO_PROPOSAL_CHOSEN (RFC 9838 §2.3.2) and emits
     /// [`Event::Left`] when the key server responds. The IKE SA remains established.
-    Unusable(&'static str),
+    RegistrationUnusable(&'static str),
     /// The key server sent new keys or deletions in a GSA_INBAND_REKEY, which has been
     /// acknowledged. The caller should apply them.
     Rekeyed(Box<InbandRekey>),

@@ -1,24 +1,24 @@
 //! GSA_INBAND_REKEY processing (RFC 9838 §2.4.2). The whole message is validated and unwrapped
 //! before any of it is returned.
 
-use crate::exchange::delivery::{InbandRekey, read_deletes};
+use crate::exchange::delivery::{InbandRekey, collect_deletes};
 use crate::exchange::key_download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, Carrier, Mismatch};
+use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
 
-use super::registration::rekey_key;
+use super::registration::unwrap_rekey_sa_key;
 
 /// Validates the payloads of a GSA_INBAND_REKEY and unwraps its keys.
-pub(super) fn read(
+pub(super) fn parse_rekey(
     schedule: &KeySchedule,
     message_id: u32,
     request: Payloads,
-) -> Result<InbandRekey, Mismatch> {
+) -> Result<InbandRekey, KeyPolicyMismatch> {
     if request.authentication.is_some() {
         return Err("an AUTH payload is not allowed in GSA_INBAND_REKEY");
     }
-    let (deletes, deleted_rekey_sas) = read_deletes(&request.deletes);
+    let (deletes, deleted_rekey_sas) = collect_deletes(&request.deletes);
     let mut rekey = InbandRekey {
         message_id,
         gsa: None,
@@ -34,15 +34,15 @@ pub(super) fn read(
         (None, None) => return Err("the rekey has neither a GSA nor a Delete payload"),
         _ => return Err("the GSA and KD payloads must be sent together"),
     };
-    policy::check(&gsa, &rekey.notifies, Carrier::InbandRekey)?;
+    policy::validate_gsa(&gsa, &rekey.notifies, GsaExchange::InbandRekey)?;
     if keys.member().is_some() {
         return Err("WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY");
     }
     let default_key = schedule
         .key_wrap_key()
         .map_err(|_| "failed to derive the key wrap key")?;
-    rekey.data = key_download::data_keys(&gsa, &keys, &default_key)?;
-    rekey.rekey = rekey_key(&gsa, &keys, &default_key)?.0;
+    rekey.data = key_download::unwrap_data_keys(&gsa, &keys, &default_key)?;
+    rekey.rekey = unwrap_rekey_sa_key(&gsa, &keys, &default_key)?.0;
     rekey.gsa = Some(gsa);
     Ok(rekey)
 }

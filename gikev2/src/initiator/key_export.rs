@@ -24,8 +24,8 @@ impl Initiator {
     /// Returns the current keys, or `None` before IKE_SA_INIT completes or after the SA is closed.
     /// Debug builds only.
     pub fn dissector_keys(&self) -> Option<DissectorKeys> {
-        let schedule = &self.state.keyed()?.schedule;
-        let [derivation, initiator_encryption, responder_encryption] = schedule.dissection();
+        let schedule = &self.state.keyed_sa()?.schedule;
+        let [derivation, initiator_encryption, responder_encryption] = schedule.export_keys();
         Some(DissectorKeys {
             initiator_spi: self.initiator_spi,
             responder_spi: self.responder_spi,

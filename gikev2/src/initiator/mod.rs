@@ -21,27 +21,27 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-pub use crate::exchange::delivery::{InbandRekey, Refusal, Registration};
-pub use config::{Config, NatTraversal, Purpose, RegistrationParameters};
+pub use crate::exchange::delivery::{InbandRekey, Registration, RegistrationRejection};
+pub use config::{Config, IkeSaPurpose, NatTraversal, RegistrationParameters};
 pub use error::InitiatorError;
 pub use event::Event;
 #[cfg(debug_assertions)]
 pub use key_export::DissectorKeys;
 
-use crate::exchange::Turn;
-use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker, without_marker};
+use crate::exchange::ExchangeContext;
+use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker, strip_non_esp_marker};
 use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::{ReceiveWindow, SendCounter};
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::{Asked, Due, Outstanding};
-use crate::wire::payload::Chain;
+use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
     ExchangeType, Flags, GroupSecurityAssociation, Header, IkeSpi, Message, Payload, PayloadType,
 };
 use crate::{Entropy, Transmit};
 
-use established::Answered;
-use state::{Keyed, Pending, State};
+use established::CachedResponse;
+use state::{KeyedSa, PendingRequest, State};
 
 /// A registration attempt and the resulting IKE SA.
 pub struct Initiator {
@@ -51,19 +51,19 @@ pub struct Initiator {
     initiator_spi: IkeSpi,
     responder_spi: IkeSpi,
     state: State,
-    outstanding: Option<Asked>,
-    own_requests: SendCounter,
+    outstanding: Option<PendingExchange>,
+    request_ids: SendCounter,
     window: ReceiveWindow,
-    answered: Option<Answered>,
+    cached_response: Option<CachedResponse>,
     /// SHA-256 of the key server's last request datagram, used to recognize retransmissions.
-    last_request: [u8; 32],
+    last_request_hash: [u8; 32],
     /// Reassembly buffer for responses. Requests from the key server use a separate buffer, because
     /// both can be in flight at once.
     reassembly: Reassembly,
     request_reassembly: Reassembly,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
-    refused_policy: Option<GroupSecurityAssociation>,
+    rejected_policy: Option<GroupSecurityAssociation>,
     /// Arrival time of the last datagram, in Unix seconds.
     unix_time: u64,
 }
@@ -91,22 +91,22 @@ impl Initiator {
             config,
             local,
             remote,
-            initiator_spi: fresh_spi(entropy),
+            initiator_spi: generate_spi(entropy),
             responder_spi: IkeSpi::ZERO,
             state: State::Closed,
             outstanding: None,
-            own_requests: SendCounter::default(),
+            request_ids: SendCounter::default(),
             window: ReceiveWindow::default(),
-            answered: None,
-            last_request: [0; 32],
+            cached_response: None,
+            last_request_hash: [0; 32],
             reassembly: Reassembly::default(),
             request_reassembly: Reassembly::default(),
             transmits: VecDeque::new(),
             events: VecDeque::new(),
-            refused_policy: None,
+            rejected_policy: None,
             unix_time: 0,
         };
-        if let Err(error) = initiator.start(&mut Turn { now, entropy }) {
+        if let Err(error) = initiator.start(&mut ExchangeContext { now, entropy }) {
             initiator.fail(error);
         }
         initiator
@@ -117,8 +117,8 @@ impl Initiator {
     ///
     /// The key server is authenticated, so traffic covered by this policy must not be sent
     /// unencrypted, even though there is no key for it.
-    pub fn take_refused_policy(&mut self) -> Option<GroupSecurityAssociation> {
-        self.refused_policy.take()
+    pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
+        self.rejected_policy.take()
     }
 
     /// Processes a received datagram. `unix_time` (seconds) is used for certificate validation.
@@ -132,10 +132,10 @@ impl Initiator {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some(octets) = without_marker(local, remote, datagram) else {
+        let Some(bytes) = strip_non_esp_marker(local, remote, datagram) else {
             return;
         };
-        let Ok(message) = Message::parse(octets) else {
+        let Ok(message) = Message::parse(bytes) else {
             return;
         };
         let header = message.header;
@@ -147,13 +147,13 @@ impl Initiator {
             return;
         }
         self.unix_time = unix_time;
-        let mut turn = Turn { now, entropy };
-        if matches!(self.state, State::Opening(_)) {
+        let mut cx = ExchangeContext { now, entropy };
+        if matches!(self.state, State::SaInit(_)) {
             if header.exchange == ExchangeType::IKE_SA_INIT
                 && header.flags.is_response()
                 && header.message_id == 0
             {
-                self.handle_opening_answer(&mut turn, local, remote, message, octets);
+                self.handle_sa_init_response(&mut cx, local, remote, message, bytes);
             }
             return;
         }
@@ -161,9 +161,9 @@ impl Initiator {
             return;
         }
         if header.flags.is_response() {
-            self.handle_answer(&mut turn, &message);
+            self.handle_response(&mut cx, &message);
         } else {
-            self.handle_request(&mut turn, &message, octets);
+            self.handle_request(&mut cx, &message, bytes);
         }
     }
 
@@ -178,22 +178,22 @@ impl Initiator {
             .outstanding
             .handle_timeout(&self.config.retransmission, now, entropy)
         {
-            Due::NotYet => {}
-            Due::Repeat => {
+            RetransmitAction::Wait => {}
+            RetransmitAction::Resend => {
                 // Act on an unauthenticated error at the first retransmission timeout, so that a
                 // rejected member fails over quickly. An attacker who can forge the error could
                 // also forge a valid response.
-                let hint = match &mut self.state {
-                    State::Opening(opening) => opening.hint.take(),
+                let unauthenticated_error = match &mut self.state {
+                    State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
                 };
-                if let Some(error) = hint {
+                if let Some(error) = unauthenticated_error {
                     return self.fail(error);
                 }
                 let datagrams = sent.outstanding.datagrams();
                 self.transmit(datagrams);
             }
-            Due::GiveUp => {
+            RetransmitAction::GiveUp => {
                 let exchange = sent.exchange;
                 self.give_up(exchange);
             }
@@ -212,7 +212,7 @@ impl Initiator {
 
     /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let repetition = self
+        let retransmission = self
             .outstanding
             .as_ref()
             .map(|sent| (sent.outstanding.deadline(), "retransmission"));
@@ -220,7 +220,7 @@ impl Initiator {
             .into_iter()
             .filter_map(Reassembly::deadline)
             .map(|deadline| (deadline, "reassembly"));
-        repetition.into_iter().chain(reassembly).min()
+        retransmission.into_iter().chain(reassembly).min()
     }
 
     /// Returns whether the IKE SA is closed. The initiator can then be dropped once its events and
@@ -238,12 +238,12 @@ impl Initiator {
     /// Closes the IKE SA after the last retransmission has timed out.
     fn give_up(&mut self, exchange: ExchangeType) {
         match &mut self.state {
-            State::Opening(opening) => {
-                let error = opening.hint.take();
-                self.fail(error.unwrap_or(InitiatorError::NoAnswer { exchange }));
+            State::SaInit(sa_init) => {
+                let error = sa_init.unauthenticated_error.take();
+                self.fail(error.unwrap_or(InitiatorError::NoResponse { exchange }));
             }
-            State::Established(_, Pending::Delete) => self.close(Event::Deleted),
-            _ => self.fail(InitiatorError::NoAnswer { exchange }),
+            State::Established(_, PendingRequest::Delete) => self.close(Event::Deleted),
+            _ => self.fail(InitiatorError::NoResponse { exchange }),
         }
     }
 
@@ -251,18 +251,18 @@ impl Initiator {
         self.close(Event::Failed(error));
     }
 
-    fn close(&mut self, last: Event) {
+    fn close(&mut self, final_event: Event) {
         self.state = State::Closed;
         self.outstanding = None;
         self.reassembly.clear();
         self.request_reassembly.clear();
-        self.events.push_back(last);
+        self.events.push_back(final_event);
     }
 
     fn transmit(&mut self, messages: Vec<Vec<u8>>) {
         let (local, remote) = (self.local, self.remote);
         for message in messages {
-            let payload = with_marker(local, remote, message);
+            let payload = add_non_esp_marker(local, remote, message);
             self.transmits.push_back(Transmit {
                 local,
                 remote,
@@ -274,15 +274,16 @@ impl Initiator {
     /// Queues a request and starts its retransmission timer.
     fn send(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         exchange: ExchangeType,
         message_id: u32,
         datagrams: Vec<Vec<u8>>,
-        small: Vec<Vec<u8>>,
+        small_fragments: Vec<Vec<u8>>,
     ) {
         let policy = &self.config.retransmission;
-        let outstanding = Outstanding::new(datagrams.clone(), policy, turn).or_small(small);
-        self.outstanding = Some(Asked {
+        let outstanding = OutstandingRequest::new(datagrams.clone(), policy, cx)
+            .with_small_fragments(small_fragments);
+        self.outstanding = Some(PendingExchange {
             exchange,
             message_id,
             outstanding,
@@ -293,36 +294,36 @@ impl Initiator {
     /// Encrypts a request with the keys of `sa` and sends it.
     fn send_request(
         &mut self,
-        turn: &mut Turn<'_>,
-        keyed: &mut Keyed,
+        cx: &mut ExchangeContext<'_>,
+        sa: &mut KeyedSa,
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Result<(), InitiatorError> {
-        let (schedule, fragmentation) = (&mut keyed.schedule, keyed.peer.fragmentation);
-        let unusable = |_| InitiatorError::Configuration("failed to encode the IKE request");
+        let (schedule, fragmentation) = (&mut sa.schedule, sa.peer.fragmentation);
+        let encode_error = |_| InitiatorError::Configuration("failed to encode the IKE request");
         let message_id = self
-            .own_requests
-            .take()
+            .request_ids
+            .allocate()
             .ok_or(InitiatorError::Configuration("message IDs are exhausted"))?;
-        let chain = Chain::write(payloads).map_err(unusable)?;
+        let chain = PayloadChain::write(payloads).map_err(encode_error)?;
         let header = self.header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
             schedule
-                .fold(Role::Initiator, &header, 0, &chain)
-                .map_err(unusable)?;
+                .update_int_auth(Role::Initiator, &header, 0, &chain)
+                .map_err(encode_error)?;
         }
         let fragment_size = fragmentation.then_some(self.config.fragment_size);
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
-            .map_err(unusable)?;
+            .map_err(encode_error)?;
         // Prepare small fragments even for a short request, because its response may be large.
         // INFORMATIONAL exchanges are short in both directions and do not need them.
-        let small = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
-            schedule.seal_small(&header, &chain, &datagrams)
+        let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
+            schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {
             Vec::new()
         };
-        self.send(turn, exchange, message_id, datagrams, small);
+        self.send(cx, exchange, message_id, datagrams, small_fragments);
         Ok(())
     }
 
@@ -338,11 +339,11 @@ impl Initiator {
     }
 }
 
-fn fresh_spi(entropy: &mut dyn Entropy) -> IkeSpi {
+fn generate_spi(entropy: &mut dyn Entropy) -> IkeSpi {
     loop {
-        let mut octets = [0; 8];
-        entropy.fill(&mut octets);
-        let spi = IkeSpi(octets);
+        let mut bytes = [0; 8];
+        entropy.fill(&mut bytes);
+        let spi = IkeSpi(bytes);
         if !spi.is_zero() {
             return spi;
         }

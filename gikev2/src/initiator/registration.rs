@@ -4,43 +4,47 @@
 use crate::Secret;
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, Carrier, Mismatch};
+use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 
-use super::state::{Keyed, Secured};
+use super::state::{AuthenticatedSa, KeyedSa};
 use super::{InitiatorError, Registration, RegistrationParameters};
 
 /// Maximum number of Sender-IDs accepted, regardless of how many were requested.
-const MOST_SENDER_IDS: usize = 64;
+const MAX_SENDER_IDS: usize = 64;
 
 /// Validates an authenticated registration response and unwraps its keys.
 pub(super) fn unwrap_registration(
-    secured: &Secured,
+    authenticated_sa: &AuthenticatedSa,
     parameters: &RegistrationParameters,
-    answer: Payloads,
+    response: Payloads,
 ) -> Result<Registration, InitiatorError> {
-    let Keyed { schedule, peer, .. } = &secured.keyed;
-    let registration_id = answer
+    let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+    let registration_id = response
         .notify(NotifyType::GETVPN_REGISTRATION_ID)
-        .filter(|_| peer.ours)
+        .filter(|_| peer.is_getvpn)
         .and_then(|notify| notify.data_u64());
-    let gsa = answer.policy.ok_or(InitiatorError::PayloadSet("no GSA"))?;
-    let download = answer
+    let gsa = response
+        .policy
+        .ok_or(InitiatorError::InvalidPayloads("no GSA"))?;
+    let download = response
         .key_download
-        .ok_or(InitiatorError::PayloadSet("no KD"))?;
-    policy::check(&gsa, &answer.notifies, Carrier::Registration).map_err(InitiatorError::Keys)?;
-    let underivable = |_| InitiatorError::Keys("failed to derive keys from SK_d");
-    let default_key = schedule.key_wrap_key().map_err(underivable)?;
-    let data =
-        key_download::data_keys(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
-    let (rekey, working_key_path) =
-        rekey_key(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
+        .ok_or(InitiatorError::InvalidPayloads("no KD"))?;
+    policy::validate_gsa(&gsa, &response.notifies, GsaExchange::Registration)
+        .map_err(InitiatorError::InvalidPolicyOrKeys)?;
+    let derivation_error =
+        |_| InitiatorError::InvalidPolicyOrKeys("failed to derive keys from SK_d");
+    let default_key = schedule.key_wrap_key().map_err(derivation_error)?;
+    let data = key_download::unwrap_data_keys(&gsa, &download, &default_key)
+        .map_err(InitiatorError::InvalidPolicyOrKeys)?;
+    let (rekey, working_key_path) = unwrap_rekey_sa_key(&gsa, &download, &default_key)
+        .map_err(InitiatorError::InvalidPolicyOrKeys)?;
     let (auth_key, sender_ids) = match download.member() {
         Some(bag) => (bag.auth_key.clone(), bag.sender_ids.clone()),
         None => (None, Vec::new()),
     };
-    check_sender_ids(&gsa, parameters, &sender_ids).map_err(InitiatorError::Keys)?;
+    check_sender_ids(&gsa, parameters, &sender_ids).map_err(InitiatorError::InvalidPolicyOrKeys)?;
     Ok(Registration {
         group: parameters.group.clone(),
         gsa,
@@ -50,24 +54,24 @@ pub(super) fn unwrap_registration(
         auth_key,
         sender_ids,
         registration_id,
-        private: peer.private(),
-        acknowledgement_key: schedule.acknowledgement_key().map_err(underivable)?,
-        peer: secured.identity.clone(),
+        private: peer.private_use(),
+        acknowledgement_key: schedule.acknowledgement_key().map_err(derivation_error)?,
+        peer: authenticated_sa.identity.clone(),
         proposal: schedule
             .suite()
             .proposal()
-            .ok_or(InitiatorError::PayloadSet(
+            .ok_or(InitiatorError::InvalidPayloads(
                 "the IKE SA's algorithms are not supported for registration",
             ))?,
     })
 }
 
 /// Unwraps the Rekey SA's keying material and returns it with the resulting Working Key Path.
-pub(super) fn rekey_key(
+pub(super) fn unwrap_rekey_sa_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
     default_key: &Secret,
-) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), Mismatch> {
+) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), KeyPolicyMismatch> {
     let (policy, bag) = match (gsa.rekey(), download.rekey()) {
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
@@ -78,12 +82,12 @@ pub(super) fn rekey_key(
     if bag.sa_keys.len() != 1 {
         return Err("a registration must have exactly one key for the Rekey SA");
     }
-    let found = WorkingKeyPath::default()
-        .follow(default_key, &bag.sa_keys, download.wrap_keys())
+    let unwrapped = WorkingKeyPath::default()
+        .unwrap_sa_key(default_key, &bag.sa_keys, download.wrap_keys())
         .map_err(|_| "the Rekey SA's key cannot be unwrapped")?;
-    key_download::rekey_keys(policy, &found.key)?;
-    let path = found.path.unwrap_or_default();
-    Ok((Some((policy.spi, found.key)), path))
+    key_download::split_rekey_sa_keys(policy, &unwrapped.key)?;
+    let path = unwrapped.path.unwrap_or_default();
+    Ok((Some((policy.spi, unwrapped.key)), path))
 }
 
 /// Checks that the Sender-IDs fit in GWP_SENDER_ID_BITS, are unique, and do not exceed the
@@ -92,14 +96,14 @@ fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,
     sender_ids: &[u32],
-) -> Result<(), Mismatch> {
+) -> Result<(), KeyPolicyMismatch> {
     if sender_ids.is_empty() {
         return Ok(());
     }
-    let wanted = parameters.sender_ids.map_or(0, |wanted| {
-        usize::try_from(wanted.max(1)).unwrap_or(usize::MAX)
+    let requested = parameters.sender_ids.map_or(0, |requested| {
+        usize::try_from(requested.max(1)).unwrap_or(usize::MAX)
     });
-    if sender_ids.len() > wanted.min(MOST_SENDER_IDS) {
+    if sender_ids.len() > requested.min(MAX_SENDER_IDS) {
         return Err("received more Sender-IDs than requested");
     }
     let bits = gsa
@@ -116,10 +120,10 @@ fn check_sender_ids(
     {
         return Err("a Sender-ID does not fit in GWP_SENDER_ID_BITS");
     }
-    let mut different = sender_ids.to_vec();
-    different.sort_unstable();
-    different.dedup();
-    if different.len() != sender_ids.len() {
+    let mut unique = sender_ids.to_vec();
+    unique.sort_unstable();
+    unique.dedup();
+    if unique.len() != sender_ids.len() {
         return Err("received a duplicate Sender-ID");
     }
     Ok(())
@@ -138,7 +142,7 @@ mod tests {
     fn a_registration_has_a_single_key_for_the_rekey_sa() {
         let default_key = Secret::new(vec![1; 32]);
         let spi = RekeySpi([3; 16]);
-        let any = TrafficSelector::addresses(AddressRange::ANY_V4);
+        let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
         let gsa = GroupSecurityAssociation {
             policies: vec![SaPolicy::Rekey(RekeySaPolicy {
                 spi,
@@ -168,8 +172,8 @@ mod tests {
                     unknown: Vec::new(),
                 })],
             };
-            let found = rekey_key(&gsa, &download, &default_key);
-            assert_eq!(found.is_ok(), single, "{count} keys");
+            let unwrapped = unwrap_rekey_sa_key(&gsa, &download, &default_key);
+            assert_eq!(unwrapped.is_ok(), single, "{count} keys");
         }
     }
 }

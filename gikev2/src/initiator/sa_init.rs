@@ -9,63 +9,63 @@ use crate::exchange::key_schedule::{self, KeySchedule, Role};
 use crate::exchange::nat;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal;
-use crate::wire::message::write_clear;
+use crate::wire::message::write_unencrypted;
 use crate::wire::nonce::NONCE_LENGTH;
 use crate::wire::{
     ExchangeType, Header, IkeSpi, KeyExchange, KeyExchangeMethod, Message, Nonce, Notify,
     NotifyType, Payload, SecurityAssociation, VendorId,
 };
 
-use super::state::{Keyed, Opening, Peer, State};
-use super::{Config, Initiator, InitiatorError, NatTraversal, Purpose, Turn};
+use super::state::{KeyedSa, PeerCapabilities, SaInitState, State};
+use super::{Config, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError, NatTraversal};
 
 /// Maximum number of IKE_SA_INIT retries for a cookie or a different key exchange method.
-const MOST_RETRIES: u8 = 6;
+const MAX_RETRIES: u8 = 6;
 
 impl Initiator {
     /// Sends the first IKE_SA_INIT request.
-    pub(super) fn start(&mut self, turn: &mut Turn<'_>) -> Result<(), InitiatorError> {
+    pub(super) fn start(&mut self, cx: &mut ExchangeContext<'_>) -> Result<(), InitiatorError> {
         let proposals = &self.config.proposals;
         let first = proposals
             .first()
             .ok_or(InitiatorError::Configuration("no proposal to offer"))?
             .key_exchange
             .method();
-        let key_exchange = begin_key_exchange(first, turn)?;
+        let key_exchange = begin_key_exchange(first, cx)?;
         let mut nonce = vec![0; NONCE_LENGTH];
-        turn.entropy.fill(&mut nonce);
-        let childless = matches!(self.config.purpose, Purpose::ChildlessAuthentication);
-        let opening = Opening {
-            offer: proposal::offer(proposals, childless),
+        cx.entropy.fill(&mut nonce);
+        let childless = matches!(self.config.purpose, IkeSaPurpose::ChildlessAuthentication);
+        let sa_init = SaInitState {
+            offer: proposal::build_offer(proposals, childless),
             nonce,
             key_exchange,
             cookie: None,
             retries: 0,
-            hint: None,
+            unauthenticated_error: None,
             request: Vec::new(),
         };
         // IKE_SA_INIT and all its retries use Message ID 0.
-        self.own_requests.take();
-        self.send_opening(turn, opening)
+        self.request_ids.allocate();
+        self.send_sa_init(cx, sa_init)
     }
 
-    fn send_opening(
+    fn send_sa_init(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut opening: Opening,
+        cx: &mut ExchangeContext<'_>,
+        mut sa_init: SaInitState,
     ) -> Result<(), InitiatorError> {
         let mut payloads = Vec::new();
-        if let Some(cookie) = &opening.cookie {
+        if let Some(cookie) = &sa_init.cookie {
             payloads.push(Payload::Notify(Notify::new(NotifyType::COOKIE, cookie)));
         }
         payloads.push(Payload::SecurityAssociation(SecurityAssociation {
-            proposals: opening.offer.clone(),
+            proposals: sa_init.offer.clone(),
         }));
         payloads.push(Payload::KeyExchange(KeyExchange {
-            method: opening.key_exchange.method(),
-            data: opening.key_exchange.public_value().to_vec(),
+            method: sa_init.key_exchange.method(),
+            data: sa_init.key_exchange.public_value().to_vec(),
         }));
-        payloads.push(Payload::Nonce(Nonce(opening.nonce.clone())));
+        payloads.push(Payload::Nonce(Nonce(sa_init.nonce.clone())));
         payloads.extend(nat::notifications(
             self.initiator_spi,
             IkeSpi::ZERO,
@@ -84,94 +84,94 @@ impl Initiator {
             &authentication::VERIFIABLE_HASHES,
         )));
         if self.config.private_extensions {
-            payloads.push(Payload::VendorId(VendorId::ours()));
+            payloads.push(Payload::VendorId(VendorId::getvpn()));
         }
         let header = self.header(ExchangeType::IKE_SA_INIT, false, 0);
-        let request = write_clear(&header, &payloads).map_err(|_| {
+        let request = write_unencrypted(&header, &payloads).map_err(|_| {
             InitiatorError::Configuration("failed to encode the IKE_SA_INIT request")
         })?;
-        opening.request = request.clone();
-        self.state = State::Opening(Box::new(opening));
-        self.send(turn, header.exchange, 0, vec![request], Vec::new());
+        sa_init.request = request.clone();
+        self.state = State::SaInit(Box::new(sa_init));
+        self.send(cx, header.exchange, 0, vec![request], Vec::new());
         Ok(())
     }
 
     /// Handles an IKE_SA_INIT response. The response is unauthenticated, so an error notification
     /// is saved and only reported if no valid response arrives.
-    pub(super) fn handle_opening_answer(
+    pub(super) fn handle_sa_init_response(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         local: SocketAddr,
         remote: SocketAddr,
         message: Message<'_>,
-        octets: &[u8],
+        bytes: &[u8],
     ) {
         let header = message.header;
-        let Ok(answer) = Payloads::sort(message.clear) else {
+        let Ok(response) = Payloads::group_by_type(message.unencrypted) else {
             return;
         };
-        let State::Opening(opening) = std::mem::replace(&mut self.state, State::Closed) else {
+        let State::SaInit(sa_init) = std::mem::replace(&mut self.state, State::Closed) else {
             return;
         };
-        let stay = |initiator: &mut Self, opening| initiator.state = State::Opening(opening);
+        let keep_waiting = |initiator: &mut Self, sa_init| initiator.state = State::SaInit(sa_init);
 
-        if let Some(notify) = answer
+        if let Some(notify) = response
             .notify(NotifyType::COOKIE)
-            .filter(|_| answer.security_association.is_none())
+            .filter(|_| response.security_association.is_none())
         {
             if !(1..=64).contains(&notify.data.len())
-                || opening.cookie.as_deref() == Some(notify.data.as_slice())
+                || sa_init.cookie.as_deref() == Some(notify.data.as_slice())
             {
-                return stay(self, opening);
+                return keep_waiting(self, sa_init);
             }
             let cookie = notify.data.clone();
-            return self.retry(turn, opening, |opening, _| {
-                opening.cookie = Some(cookie);
+            return self.retry(cx, sa_init, |sa_init, _| {
+                sa_init.cookie = Some(cookie);
                 Ok(())
             });
         }
-        if let Some(notify) = answer.notify(NotifyType::INVALID_KE_PAYLOAD) {
-            let wanted = notify.data.as_slice().try_into();
-            let wanted = wanted.map(|data| KeyExchangeMethod(u16::from_be_bytes(data)));
+        if let Some(notify) = response.notify(NotifyType::INVALID_KE_PAYLOAD) {
+            let requested = notify.data.as_slice().try_into();
+            let requested = requested.map(|data| KeyExchangeMethod(u16::from_be_bytes(data)));
             let offered = |method: &KeyExchangeMethod| {
                 let mut proposals = self.config.proposals.iter();
-                *method != opening.key_exchange.method()
+                *method != sa_init.key_exchange.method()
                     && proposals.any(|proposal| proposal.key_exchange.method() == *method)
             };
-            let Some(method) = wanted.ok().filter(offered) else {
-                return stay(self, opening);
+            let Some(method) = requested.ok().filter(offered) else {
+                return keep_waiting(self, sa_init);
             };
-            return self.retry(turn, opening, |opening, turn| {
-                opening.key_exchange = begin_key_exchange(method, turn)?;
+            return self.retry(cx, sa_init, |sa_init, cx| {
+                sa_init.key_exchange = begin_key_exchange(method, cx)?;
                 Ok(())
             });
         }
-        if let Some(notify) = answer.error() {
-            let mut opening = opening;
-            opening.hint = Some(match notify.notify_type {
+        if let Some(notify) = response.error() {
+            let mut sa_init = sa_init;
+            sa_init.unauthenticated_error = Some(match notify.notify_type {
                 NotifyType::NO_PROPOSAL_CHOSEN => InitiatorError::NoProposalChosen,
-                other => InitiatorError::Notified(other),
+                other => InitiatorError::ErrorNotify(other),
             });
-            return stay(self, opening);
+            return keep_waiting(self, sa_init);
         }
-        let Some(keyed) = agree(&opening, &self.config, &answer, &header, octets) else {
-            return stay(self, opening);
+        let Some(sa) = derive_ike_sa(&sa_init, &self.config, &response, &header, bytes) else {
+            return keep_waiting(self, sa_init);
         };
         self.responder_spi = header.responder_spi;
         self.outstanding = None;
-        let found = nat::detect(&header, local, remote, &answer.notifies);
-        let moves = match self.config.nat_traversal {
-            NatTraversal::Auto => found.any(),
+        let detection = nat::detect(&header, local, remote, &response.notifies);
+        let switch_ports = match self.config.nat_traversal {
+            NatTraversal::Auto => detection.nat_detected(),
             NatTraversal::Required => true,
             NatTraversal::Disabled => false,
         };
-        if moves && self.remote.port() != NAT_TRAVERSAL_PORT {
+        if switch_ports && self.remote.port() != NAT_TRAVERSAL_PORT {
             self.local.set_port(NAT_TRAVERSAL_PORT);
             self.remote.set_port(NAT_TRAVERSAL_PORT);
         }
-        let next = match keyed.schedule.suite().additional {
-            Some(method) => self.send_intermediate(turn, keyed, method),
-            None => self.send_authentication(turn, keyed),
+        let next = match sa.schedule.suite().additional_method {
+            Some(method) => self.send_intermediate(cx, sa, method),
+            None => self.send_authentication(cx, sa),
         };
         if let Err(error) = next {
             self.fail(error);
@@ -181,16 +181,16 @@ impl Initiator {
     /// Applies `change` to the request state and sends IKE_SA_INIT again.
     fn retry(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut opening: Box<Opening>,
-        change: impl FnOnce(&mut Opening, &mut Turn<'_>) -> Result<(), InitiatorError>,
+        cx: &mut ExchangeContext<'_>,
+        mut sa_init: Box<SaInitState>,
+        change: impl FnOnce(&mut SaInitState, &mut ExchangeContext<'_>) -> Result<(), InitiatorError>,
     ) {
-        opening.retries += 1;
-        if opening.retries > MOST_RETRIES {
+        sa_init.retries += 1;
+        if sa_init.retries > MAX_RETRIES {
             return self.fail(InitiatorError::TooManyRetries);
         }
-        opening.hint = None;
-        let sent = change(&mut opening, turn).and_then(|()| self.send_opening(turn, *opening));
+        sa_init.unauthenticated_error = None;
+        let sent = change(&mut sa_init, cx).and_then(|()| self.send_sa_init(cx, *sa_init));
         if let Err(error) = sent {
             self.fail(error);
         }
@@ -199,95 +199,100 @@ impl Initiator {
     /// Starts the additional key exchange.
     fn send_intermediate(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut keyed: Box<Keyed>,
+        cx: &mut ExchangeContext<'_>,
+        mut sa: Box<KeyedSa>,
         method: KeyExchangeMethod,
     ) -> Result<(), InitiatorError> {
-        let key_exchange = begin_key_exchange(method, turn)?;
+        let key_exchange = begin_key_exchange(method, cx)?;
         let data = key_exchange.public_value().to_vec();
         let payloads = [Payload::KeyExchange(KeyExchange { method, data })];
-        self.send_request(turn, &mut keyed, ExchangeType::IKE_INTERMEDIATE, &payloads)?;
-        self.state = State::Intermediate(keyed, Box::new(key_exchange));
+        self.send_request(cx, &mut sa, ExchangeType::IKE_INTERMEDIATE, &payloads)?;
+        self.state = State::Intermediate(sa, Box::new(key_exchange));
         Ok(())
     }
 
     /// Completes the additional key exchange and updates the keys. The response must already have
     /// been added to IntAuth under the old keys.
-    pub(super) fn handle_intermediate_answer(
+    pub(super) fn handle_intermediate_response(
         &mut self,
-        turn: &mut Turn<'_>,
-        mut keyed: Box<Keyed>,
+        cx: &mut ExchangeContext<'_>,
+        mut sa: Box<KeyedSa>,
         key_exchange: &PendingKeyExchange,
-        answer: &Payloads,
+        response: &Payloads,
     ) -> Result<(), InitiatorError> {
-        if let Some(notify) = answer.error() {
-            return Err(InitiatorError::Notified(notify.notify_type));
+        if let Some(notify) = response.error() {
+            return Err(InitiatorError::ErrorNotify(notify.notify_type));
         }
-        let missing =
-            InitiatorError::PayloadSet("IKE_INTERMEDIATE response lacks the expected KE payload");
-        let theirs = answer.key_exchange.as_ref();
-        let theirs = theirs.filter(|theirs| theirs.method == key_exchange.method());
+        let missing = InitiatorError::InvalidPayloads(
+            "IKE_INTERMEDIATE response lacks the expected KE payload",
+        );
+        let peer_ke = response.key_exchange.as_ref();
+        let peer_ke = peer_ke.filter(|peer_ke| peer_ke.method == key_exchange.method());
         let shared = key_exchange
-            .finish(&theirs.ok_or(missing)?.data)
-            .map_err(|_| InitiatorError::PayloadSet("invalid public value in the KE payload"))?;
-        let mixed = keyed.schedule.mix(&shared);
-        mixed.map_err(|_| InitiatorError::Keys("failed to derive the IKE SA keys"))?;
-        self.send_authentication(turn, keyed)
+            .finish(&peer_ke.ok_or(missing)?.data)
+            .map_err(|_| {
+                InitiatorError::InvalidPayloads("invalid public value in the KE payload")
+            })?;
+        let updated = sa.schedule.update_keys(&shared);
+        updated
+            .map_err(|_| InitiatorError::InvalidPolicyOrKeys("failed to derive the IKE SA keys"))?;
+        self.send_authentication(cx, sa)
     }
 }
 
 fn begin_key_exchange(
     method: KeyExchangeMethod,
-    turn: &mut Turn<'_>,
+    cx: &mut ExchangeContext<'_>,
 ) -> Result<PendingKeyExchange, InitiatorError> {
-    PendingKeyExchange::new(method, turn.entropy)
+    PendingKeyExchange::new(method, cx.entropy)
         .map_err(|_| InitiatorError::Configuration("the key exchange method is not available"))
 }
 
 /// Derives the IKE SA keys from an IKE_SA_INIT response. Returns `None` if the response is not
 /// valid for the request. Such a response is ignored, because an on-path attacker could have forged
 /// it.
-fn agree(
-    opening: &Opening,
+fn derive_ike_sa(
+    sa_init: &SaInitState,
     config: &Config,
-    answer: &Payloads,
+    response: &Payloads,
     header: &Header,
-    octets: &[u8],
-) -> Option<Box<Keyed>> {
-    let offered = answer.security_association.as_ref()?;
-    let theirs = answer.key_exchange.as_ref()?;
-    let nonce = answer.nonce.as_ref()?;
-    let suite = proposal::chosen(&opening.offer, &offered.proposals)?;
+    bytes: &[u8],
+) -> Option<Box<KeyedSa>> {
+    let selected = response.security_association.as_ref()?;
+    let peer_ke = response.key_exchange.as_ref()?;
+    let nonce = response.nonce.as_ref()?;
+    let suite = proposal::validate_selection(&sa_init.offer, &selected.proposals)?;
     if header.responder_spi.is_zero()
-        || suite.method != opening.key_exchange.method()
-        || theirs.method != suite.method
+        || suite.method != sa_init.key_exchange.method()
+        || peer_ke.method != suite.method
     {
         return None;
     }
-    if suite.additional.is_some() && !answer.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED)
+    if suite.additional_method.is_some()
+        && !response.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED)
     {
         return None;
     }
-    let shared = opening.key_exchange.finish(&theirs.data).ok()?;
-    let spis = key_schedule::Opening {
+    let shared = sa_init.key_exchange.finish(&peer_ke.data).ok()?;
+    let init_params = key_schedule::SaInitParams {
         initiator_spi: header.initiator_spi,
         responder_spi: header.responder_spi,
-        initiator_nonce: opening.nonce.clone(),
+        initiator_nonce: sa_init.nonce.clone(),
         responder_nonce: nonce.0.clone(),
     };
-    let schedule = KeySchedule::new(Role::Initiator, suite, spis, &shared).ok()?;
-    let peer = Peer {
+    let schedule = KeySchedule::new(Role::Initiator, suite, init_params, &shared).ok()?;
+    let peer = PeerCapabilities {
         fragmentation: config.fragmentation
-            && answer.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
-        ours: config.private_extensions && answer.is_ours(),
-        childless: answer.has_notify(NotifyType::CHILDLESS_IKEV2_SUPPORTED),
-        hashes: answer.hashes(),
+            && response.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
+        is_getvpn: config.private_extensions && response.has_getvpn_vendor_id(),
+        childless: response.has_notify(NotifyType::CHILDLESS_IKEV2_SUPPORTED),
+        hashes: response.signature_hashes(),
     };
     let transcript = Transcript {
-        request: opening.request.clone(),
-        response: octets.to_vec(),
+        request: sa_init.request.clone(),
+        response: bytes.to_vec(),
     };
-    Some(Box::new(Keyed {
+    Some(Box::new(KeyedSa {
         schedule,
         transcript,
         peer,

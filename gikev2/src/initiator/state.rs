@@ -11,29 +11,29 @@ use super::{InitiatorError, RegistrationParameters};
 /// The states of an [`super::Initiator`].
 pub(super) enum State {
     /// Waiting for the IKE_SA_INIT response.
-    Opening(Box<Opening>),
+    SaInit(Box<SaInitState>),
     /// Waiting for the IKE_INTERMEDIATE response that completes the additional key exchange.
-    Intermediate(Box<Keyed>, Box<PendingKeyExchange>),
+    Intermediate(Box<KeyedSa>, Box<PendingKeyExchange>),
     /// Waiting for the GSA_AUTH or IKE_AUTH response.
-    Authenticating(Box<Keyed>),
+    Authenticating(Box<KeyedSa>),
     /// The IKE SA is established.
-    Established(Box<Secured>, Pending),
+    Established(Box<AuthenticatedSa>, PendingRequest),
     Closed,
 }
 
 impl State {
     /// Returns the IKE SA if it has keys in this state.
-    pub(super) fn keyed(&self) -> Option<&Keyed> {
+    pub(super) fn keyed_sa(&self) -> Option<&KeyedSa> {
         match self {
-            Self::Intermediate(keyed, _) | Self::Authenticating(keyed) => Some(keyed),
-            Self::Established(secured, _) => Some(&secured.keyed),
-            Self::Opening(_) | Self::Closed => None,
+            Self::Intermediate(sa, _) | Self::Authenticating(sa) => Some(sa),
+            Self::Established(authenticated_sa, _) => Some(&authenticated_sa.keyed_sa),
+            Self::SaInit(_) | Self::Closed => None,
         }
     }
 }
 
 /// The state of an IKE_SA_INIT exchange that is awaiting its response.
-pub(super) struct Opening {
+pub(super) struct SaInitState {
     /// The offered proposals. Retries always send the full list.
     pub(super) offer: Vec<Proposal>,
     /// The local nonce, reused in every retry.
@@ -45,49 +45,49 @@ pub(super) struct Opening {
     /// Number of retries so far for a cookie or a different key exchange method.
     pub(super) retries: u8,
     /// The error from an unauthenticated notification. Only reported if no valid response arrives.
-    pub(super) hint: Option<InitiatorError>,
+    pub(super) unauthenticated_error: Option<InitiatorError>,
     /// The bytes of the most recently sent request.
     pub(super) request: Vec<u8>,
 }
 
 /// An IKE SA whose keys have been derived.
-pub(super) struct Keyed {
+pub(super) struct KeyedSa {
     pub(super) schedule: KeySchedule,
     /// The IKE_SA_INIT messages, cleared after authentication.
     pub(super) transcript: Transcript,
-    pub(super) peer: Peer,
+    pub(super) peer: PeerCapabilities,
 }
 
 /// An IKE SA whose key server is authenticated.
-pub(super) struct Secured {
-    pub(super) keyed: Keyed,
+pub(super) struct AuthenticatedSa {
+    pub(super) keyed_sa: KeyedSa,
     pub(super) identity: crate::wire::Identification,
     /// Whether the member is registered with a group over this IKE SA.
     pub(super) registered: bool,
 }
 
 /// The capabilities that the key server announced in IKE_SA_INIT.
-pub(super) struct Peer {
+pub(super) struct PeerCapabilities {
     /// Whether the key server supports IKE fragmentation.
     pub(super) fragmentation: bool,
     /// Whether the key server supports the getvpn private extensions.
-    pub(super) ours: bool,
+    pub(super) is_getvpn: bool,
     /// Whether the key server supports childless IKE_AUTH.
     pub(super) childless: bool,
     /// The signature hash algorithms that the key server supports.
     pub(super) hashes: Vec<HashAlgorithmId>,
 }
 
-impl Peer {
+impl PeerCapabilities {
     /// Returns how to interpret the key server's private-use numbers.
-    pub(super) fn private(&self) -> PrivateUse {
-        PrivateUse::of_peer(self.ours)
+    pub(super) fn private_use(&self) -> PrivateUse {
+        PrivateUse::for_peer(self.is_getvpn)
     }
 }
 
 /// The in-flight request of an established IKE SA.
-pub(super) enum Pending {
-    Nothing,
+pub(super) enum PendingRequest {
+    Idle,
     /// A GSA_REGISTRATION request to join a group.
     Register(Box<RegistrationParameters>),
     /// A GSA_REGISTRATION request to leave a group.

@@ -32,15 +32,15 @@ pub struct KeySeed<'a> {
 pub struct IkeSaKeys {
     prf: Prf,
     aead: AeadAlgorithm,
-    derivation: Secret,
+    sk_d: Secret,
     /// SK_ei, with its salt.
     pub initiator_encryption: AeadKey,
     /// SK_er, with its salt.
     pub responder_encryption: AeadKey,
     /// SK_pi, used for the initiator's AUTH payload.
-    pub initiator_proof: Secret,
+    pub initiator_auth: Secret,
     /// SK_pr, used for the responder's AUTH payload.
-    pub responder_proof: Secret,
+    pub responder_auth: Secret,
 }
 
 impl IkeSaKeys {
@@ -48,7 +48,7 @@ impl IkeSaKeys {
     ///
     /// # Errors
     /// [`DerivationError`].
-    pub fn initial(
+    pub fn derive_initial(
         prf: Prf,
         aead: AeadAlgorithm,
         seed: &KeySeed<'_>,
@@ -64,13 +64,17 @@ impl IkeSaKeys {
     ///
     /// # Errors
     /// [`DerivationError`].
-    pub fn mixed(&self, seed: &KeySeed<'_>, shared: &Secret) -> Result<Self, DerivationError> {
+    pub fn derive_next(
+        &self,
+        seed: &KeySeed<'_>,
+        shared: &Secret,
+    ) -> Result<Self, DerivationError> {
         let parts = [
             shared.as_bytes(),
             seed.initiator_nonce,
             seed.responder_nonce,
         ];
-        let skeyseed = self.prf.compute(self.derivation.as_bytes(), &parts);
+        let skeyseed = self.prf.compute(self.sk_d.as_bytes(), &parts);
         Self::expand(self.prf, self.aead, seed, &skeyseed)
     }
 
@@ -79,30 +83,26 @@ impl IkeSaKeys {
     /// # Errors
     /// [`DerivationError`].
     pub fn key_wrap_key(&self) -> Result<Secret, DerivationError> {
-        self.from_derivation_key(KEY_WRAP_LABEL, KEY_WRAP_KEY_LENGTH)
+        self.derive_from_sk_d(KEY_WRAP_LABEL, KEY_WRAP_KEY_LENGTH)
     }
 
     /// Returns the first `length` bytes of `prf+(SK_d, label)`.
     ///
     /// # Errors
     /// [`DerivationError`] if `length` exceeds the prf+ output limit.
-    pub fn from_derivation_key(
-        &self,
-        label: &[u8],
-        length: usize,
-    ) -> Result<Secret, DerivationError> {
+    pub fn derive_from_sk_d(&self, label: &[u8], length: usize) -> Result<Secret, DerivationError> {
         self.prf
-            .plus(self.derivation.as_bytes(), &[label], length)
+            .prf_plus(self.sk_d.as_bytes(), &[label], length)
             .map_err(|_| DerivationError)
     }
 
     /// Exports SK_d, SK_ei and SK_er for a packet dissector. The encryption keys include their
     /// salts. Only available in debug builds.
     #[cfg(debug_assertions)]
-    pub(crate) fn dissection(&self) -> [Secret; 3] {
+    pub(crate) fn export_keys(&self) -> [Secret; 3] {
         let initiator = self.initiator_encryption.material();
         let responder = self.responder_encryption.material();
-        [&self.derivation, initiator, responder].map(Secret::duplicate)
+        [&self.sk_d, initiator, responder].map(Secret::duplicate)
     }
 
     fn expand(
@@ -111,14 +111,18 @@ impl IkeSaKeys {
         seed: &KeySeed<'_>,
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
-        let (key, sealing) = (prf.length(), aead.keying_material_length());
+        let (prf_key_len, aead_key_len) = (prf.length(), aead.keying_material_length());
         let parts = [
             seed.initiator_nonce,
             seed.responder_nonce,
             seed.initiator_spi,
             seed.responder_spi,
         ];
-        let material = prf.plus(skeyseed.as_bytes(), &parts, 3 * key + 2 * sealing);
+        let material = prf.prf_plus(
+            skeyseed.as_bytes(),
+            &parts,
+            3 * prf_key_len + 2 * aead_key_len,
+        );
         let material = material.map_err(|_| DerivationError)?;
         let mut rest = material.as_bytes();
         let mut next = |length| rest.split_off(..length).ok_or(DerivationError);
@@ -126,11 +130,11 @@ impl IkeSaKeys {
         Ok(Self {
             prf,
             aead,
-            derivation: Secret::from_slice(next(key)?),
-            initiator_encryption: cipher(next(sealing)?)?,
-            responder_encryption: cipher(next(sealing)?)?,
-            initiator_proof: Secret::from_slice(next(key)?),
-            responder_proof: Secret::from_slice(next(key)?),
+            sk_d: Secret::from_slice(next(prf_key_len)?),
+            initiator_encryption: cipher(next(aead_key_len)?)?,
+            responder_encryption: cipher(next(aead_key_len)?)?,
+            initiator_auth: Secret::from_slice(next(prf_key_len)?),
+            responder_auth: Secret::from_slice(next(prf_key_len)?),
         })
     }
 }

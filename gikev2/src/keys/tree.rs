@@ -8,13 +8,13 @@ use crate::wire::WrappedKey;
 use super::wrap;
 
 /// Maximum length of a chain of wrapped keys.
-const MOST_STEPS: usize = 64;
+const MAX_CHAIN_LEN: usize = 64;
 /// Maximum number of wrapped keys in one message.
-const MOST_KEYS: usize = 4096;
+const MAX_WRAPPED_KEYS: usize = 4096;
 
 /// An error unwrapping the Rekey SA's key through the key tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TreeError {
+pub enum KeyPathError {
     /// No chain of wrapped keys leads from the Rekey SA's key to a known key, so this member was
     /// excluded.
     #[error("no LKH key path leads to a key that this member holds")]
@@ -40,7 +40,7 @@ pub struct WorkingKeyPath {
 }
 
 /// The result of [`WorkingKeyPath::unwrap_sa_key`].
-pub struct Found {
+pub struct UnwrappedSaKey {
     /// The Rekey SA's keying material.
     pub key: Secret,
     /// The new Working Key Path, or `None` if it is unchanged.
@@ -66,20 +66,20 @@ impl WorkingKeyPath {
     ///
     /// # Errors
     /// [`KeyPathError`].
-    pub fn follow(
+    pub fn unwrap_sa_key(
         &self,
         default: &Secret,
         sa_keys: &[WrappedKey],
         wrap_keys: &[WrappedKey],
-    ) -> Result<Found, TreeError> {
-        if sa_keys.len().saturating_add(wrap_keys.len()) > MOST_KEYS {
-            return Err(TreeError::TooMany);
+    ) -> Result<UnwrappedSaKey, KeyPathError> {
+        if sa_keys.len().saturating_add(wrap_keys.len()) > MAX_WRAPPED_KEYS {
+            return Err(KeyPathError::TooMany);
         }
-        let mut outcome = TreeError::NoPath;
+        let mut outcome = KeyPathError::NoPath;
         for sa_key in sa_keys {
-            match self.climb(sa_key, wrap_keys, default) {
+            match self.unwrap_chain(sa_key, wrap_keys, default) {
                 Ok(found) => return Ok(found),
-                Err(TreeError::NoPath) => {}
+                Err(KeyPathError::NoPath) => {}
                 Err(error) => outcome = error,
             }
         }
@@ -87,26 +87,26 @@ impl WorkingKeyPath {
     }
 
     /// Follows KWK IDs from an SA_KEY to a known key, then unwraps that chain in reverse.
-    fn climb(
+    fn unwrap_chain(
         &self,
         sa_key: &WrappedKey,
         wrap_keys: &[WrappedKey],
         default: &Secret,
-    ) -> Result<Found, TreeError> {
+    ) -> Result<UnwrappedSaKey, KeyPathError> {
         let mut chain = vec![sa_key];
         let mut visited = BTreeSet::new();
-        let held = self
-            .search(&mut chain, &mut visited, wrap_keys)
-            .ok_or(TreeError::NoPath)?;
+        let known = self
+            .find_chain(&mut chain, &mut visited, wrap_keys)
+            .ok_or(KeyPathError::NoPath)?;
 
         // Unwrap from the known key towards the root. The last key unwrapped is the Rekey SA's.
-        let mut key = held
-            .and_then(|at| self.keys.get(at))
-            .map_or(default, |held| &held.key)
+        let mut key = known
+            .and_then(|index| self.keys.get(index))
+            .map_or(default, |known| &known.key)
             .duplicate();
         let mut new_keys = Vec::with_capacity(chain.len());
         for wrapped in chain.iter().rev() {
-            key = wrap::unwrap(&key, &wrapped.encrypted).map_err(|_| TreeError::Unwrap)?;
+            key = wrap::unwrap(&key, &wrapped.encrypted).map_err(|_| KeyPathError::Unwrap)?;
             new_keys.push(PathKey {
                 key_id: wrapped.key_id,
                 key: key.duplicate(),
@@ -118,14 +118,16 @@ impl WorkingKeyPath {
         // A chain that ends at GSK_w replaces the whole path. A chain that ends at a known key
         // replaces the keys above that key. Without new keys the path is unchanged (RFC 9838 §3.3).
         if new_keys.is_empty() {
-            return Ok(Found { key, path: None });
+            return Ok(UnwrappedSaKey { key, path: None });
         }
-        let kept = held.and_then(|at| self.keys.get(at..)).unwrap_or_default();
+        let kept = known
+            .and_then(|index| self.keys.get(index..))
+            .unwrap_or_default();
         new_keys.extend(kept.iter().map(|kept| PathKey {
             key_id: kept.key_id,
             key: kept.key.duplicate(),
         }));
-        Ok(Found {
+        Ok(UnwrappedSaKey {
             key,
             path: Some(Self { keys: new_keys }),
         })
@@ -133,28 +135,28 @@ impl WorkingKeyPath {
 
     /// Searches depth-first for a chain to a known key, because several WRAP_KEYs may carry the
     /// same key for different subtrees. Returns the known key's index, or `Some(None)` for GSK_w.
-    fn search<'m>(
+    fn find_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,
         visited: &mut BTreeSet<u32>,
         wrap_keys: &'m [WrappedKey],
     ) -> Option<Option<usize>> {
-        let wanted = chain.last()?.kwk_id;
-        if wanted == 0 {
+        let kwk_id = chain.last()?.kwk_id;
+        if kwk_id == 0 {
             return Some(None);
         }
-        if let Some(at) = self.keys.iter().position(|held| held.key_id == wanted) {
-            return Some(Some(at));
+        if let Some(index) = self.keys.iter().position(|known| known.key_id == kwk_id) {
+            return Some(Some(index));
         }
-        if chain.len() >= MOST_STEPS || !visited.insert(wanted) {
+        if chain.len() >= MAX_CHAIN_LEN || !visited.insert(kwk_id) {
             return None;
         }
         for candidate in wrap_keys
             .iter()
-            .filter(|candidate| candidate.key_id == wanted)
+            .filter(|candidate| candidate.key_id == kwk_id)
         {
             chain.push(candidate);
-            if let Some(found) = self.search(chain, visited, wrap_keys) {
+            if let Some(found) = self.find_chain(chain, visited, wrap_keys) {
                 return Some(found);
             }
             chain.pop();
@@ -167,34 +169,34 @@ impl WorkingKeyPath {
 mod tests {
     use super::*;
 
-    fn key(octet: u8) -> Secret {
-        Secret::new(vec![octet; 32])
+    fn key(byte: u8) -> Secret {
+        Secret::new(vec![byte; 32])
     }
 
-    fn wrapped(key_id: u32, kwk_id: u32, under: &Secret, content: &[u8]) -> WrappedKey {
+    fn wrap_key(key_id: u32, kwk_id: u32, kwk: &Secret, content: &[u8]) -> WrappedKey {
         WrappedKey {
             key_id,
             kwk_id,
-            encrypted: wrap::wrap(under, content).expect("fits"),
+            encrypted: wrap::wrap(kwk, content).expect("fits"),
         }
     }
 
     /// Unwraps the keys of GM A's registration from RFC 9838 Appendix A.2.
-    fn registered() -> Found {
-        let sa_keys = [wrapped(0, 1, &key(1), &[0xa1; 68])];
+    fn register_member_a() -> UnwrappedSaKey {
+        let sa_keys = [wrap_key(0, 1, &key(1), &[0xa1; 68])];
         let wrap_keys = [
-            wrapped(1, 3, &key(3), &[1; 32]),
-            wrapped(3, 7, &key(7), &[3; 32]),
-            wrapped(7, 0, &key(200), &[7; 32]),
+            wrap_key(1, 3, &key(3), &[1; 32]),
+            wrap_key(3, 7, &key(7), &[3; 32]),
+            wrap_key(7, 0, &key(200), &[7; 32]),
         ];
         WorkingKeyPath::default()
-            .follow(&key(200), &sa_keys, &wrap_keys)
+            .unwrap_sa_key(&key(200), &sa_keys, &wrap_keys)
             .unwrap_or_else(|error| panic!("a path to GSK_w: {error}"))
     }
 
     #[test]
     fn a_registration_stores_the_path_from_root_to_leaf() {
-        let found = registered();
+        let found = register_member_a();
         assert!(found.key.matches(&[0xa1; 68]));
         let path = found.path.expect("new keys");
         assert_eq!(path.key_ids().collect::<Vec<_>>(), [1, 3, 7]);
@@ -202,9 +204,9 @@ mod tests {
 
     #[test]
     fn a_rekey_without_membership_change_keeps_the_path() {
-        let path = registered().path.expect("new keys");
+        let path = register_member_a().path.expect("new keys");
         let found = path
-            .follow(&key(50), &[wrapped(0, 0, &key(50), &[0xa2; 68])], &[])
+            .unwrap_sa_key(&key(50), &[wrap_key(0, 0, &key(50), &[0xa2; 68])], &[])
             .unwrap_or_else(|error| panic!("wrapped with GSK_w: {error}"));
         assert!(found.key.matches(&[0xa2; 68]));
         assert!(found.path.is_none());
@@ -213,26 +215,26 @@ mod tests {
     /// The example of RFC 9838 Appendix A.4 for member E, whose parent key 5 and grandparent key 2
     /// are replaced by 16 and 15.
     #[test]
-    fn keys_above_the_held_one_are_replaced() {
+    fn replaces_keys_above_known_key() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (11, 11)]
-                .map(|(key_id, octet)| PathKey {
+                .map(|(key_id, byte)| PathKey {
                     key_id,
-                    key: key(octet),
+                    key: key(byte),
                 })
                 .into(),
         };
         let sa_keys = [
-            wrapped(0, 1, &key(1), &[0xa3; 68]),
-            wrapped(0, 15, &key(15), &[0xa3; 68]),
+            wrap_key(0, 1, &key(1), &[0xa3; 68]),
+            wrap_key(0, 15, &key(15), &[0xa3; 68]),
         ];
         let wrap_keys = [
-            wrapped(15, 6, &key(6), &[15; 32]),
-            wrapped(15, 16, &key(16), &[15; 32]),
-            wrapped(16, 11, &key(11), &[16; 32]),
+            wrap_key(15, 6, &key(6), &[15; 32]),
+            wrap_key(15, 16, &key(16), &[15; 32]),
+            wrap_key(16, 11, &key(11), &[16; 32]),
         ];
         let found = path
-            .follow(&key(99), &sa_keys, &wrap_keys)
+            .unwrap_sa_key(&key(99), &sa_keys, &wrap_keys)
             .unwrap_or_else(|error| panic!("member E should not be excluded: {error}"));
         assert!(found.key.matches(&[0xa3; 68]));
         let path = found.path.expect("new keys");
@@ -243,38 +245,38 @@ mod tests {
     fn the_excluded_member_finds_no_path() {
         let path = WorkingKeyPath {
             keys: [(2, 2), (5, 5), (12, 12)]
-                .map(|(key_id, octet)| PathKey {
+                .map(|(key_id, byte)| PathKey {
                     key_id,
-                    key: key(octet),
+                    key: key(byte),
                 })
                 .into(),
         };
         let sa_keys = [
-            wrapped(0, 1, &key(1), &[0xa3; 68]),
-            wrapped(0, 15, &key(15), &[0xa3; 68]),
+            wrap_key(0, 1, &key(1), &[0xa3; 68]),
+            wrap_key(0, 15, &key(15), &[0xa3; 68]),
         ];
         let wrap_keys = [
-            wrapped(15, 16, &key(16), &[15; 32]),
-            wrapped(16, 11, &key(11), &[16; 32]),
+            wrap_key(15, 16, &key(16), &[15; 32]),
+            wrap_key(16, 11, &key(11), &[16; 32]),
         ];
         assert_eq!(
-            path.follow(&key(99), &sa_keys, &wrap_keys).err(),
-            Some(TreeError::NoPath)
+            path.unwrap_sa_key(&key(99), &sa_keys, &wrap_keys).err(),
+            Some(KeyPathError::NoPath)
         );
     }
 
     #[test]
-    fn a_circle_of_keys_ends() {
-        let sa_keys = [wrapped(0, 1, &key(1), &[0; 68])];
+    fn search_terminates_on_key_cycle() {
+        let sa_keys = [wrap_key(0, 1, &key(1), &[0; 68])];
         let wrap_keys = [
-            wrapped(1, 2, &key(2), &[1; 32]),
-            wrapped(2, 1, &key(1), &[2; 32]),
+            wrap_key(1, 2, &key(2), &[1; 32]),
+            wrap_key(2, 1, &key(1), &[2; 32]),
         ];
         assert_eq!(
             WorkingKeyPath::default()
-                .follow(&key(9), &sa_keys, &wrap_keys)
+                .unwrap_sa_key(&key(9), &sa_keys, &wrap_keys)
                 .err(),
-            Some(TreeError::NoPath)
+            Some(KeyPathError::NoPath)
         );
     }
 }

@@ -7,9 +7,9 @@ use zeroize::Zeroizing;
 use crate::Secret;
 
 /// Maximum length of a wrapped key in bytes, for keys of up to 256 bytes (RFC 9838 §4.4.2.1.2).
-pub const MOST_WRAPPED: usize = 264;
+pub const MAX_WRAPPED_KEY_LEN: usize = 264;
 /// Minimum length of a wrapped key in bytes.
-const LEAST_WRAPPED: usize = 16;
+const MIN_WRAPPED_KEY_LEN: usize = 16;
 
 /// A key could not be wrapped or unwrapped. The causes are deliberately indistinguishable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -23,10 +23,10 @@ pub struct WrapError;
 /// [`WrapError`] if the key wrap key has any other length, or `key` is empty or longer than 256
 /// bytes.
 pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
-    if key.is_empty() || key.len() > MOST_WRAPPED - 8 {
+    if key.is_empty() || key.len() > MAX_WRAPPED_KEY_LEN - 8 {
         return Err(WrapError);
     }
-    let mut output = [0; MOST_WRAPPED + 8];
+    let mut output = [0; MAX_WRAPPED_KEY_LEN + 8];
     let wrapped = cipher(key_wrap_key)?.wrap_with_padding(key, &mut output);
     Ok(wrapped.map_err(|_| WrapError)?.to_vec())
 }
@@ -36,11 +36,12 @@ pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
 /// # Errors
 /// [`WrapError`] on any failure.
 pub fn unwrap(key_wrap_key: &Secret, wrapped: &[u8]) -> Result<Secret, WrapError> {
-    if !(LEAST_WRAPPED..=MOST_WRAPPED).contains(&wrapped.len()) || !wrapped.len().is_multiple_of(8)
+    if !(MIN_WRAPPED_KEY_LEN..=MAX_WRAPPED_KEY_LEN).contains(&wrapped.len())
+        || !wrapped.len().is_multiple_of(8)
     {
         return Err(WrapError);
     }
-    let mut output = Zeroizing::new([0; MOST_WRAPPED + 8]);
+    let mut output = Zeroizing::new([0; MAX_WRAPPED_KEY_LEN + 8]);
     let key = cipher(key_wrap_key)?.unwrap_with_padding(wrapped, output.as_mut_slice());
     Ok(Secret::from_slice(key.map_err(|_| WrapError)?))
 }
@@ -58,19 +59,19 @@ fn cipher(key_wrap_key: &Secret) -> Result<AesKek, WrapError> {
 mod tests {
     use super::*;
 
-    fn octets(text: &str) -> Vec<u8> {
+    fn decode_hex(text: &str) -> Vec<u8> {
         hex::decode(text).expect("test vector")
     }
 
     /// Checks KW_5649_256 against the wrapped key at offset 331 of the test vector's registration
     /// response.
     #[test]
-    fn a_data_key_wraps_to_the_known_answer() {
-        let kwk = Secret::new(octets(
+    fn wrapped_data_key_matches_test_vector() {
+        let kwk = Secret::new(decode_hex(
             "e7f24f3d5f40cdf0fd58326e692238dbd2ef94a023dbaa8bed776b0cb7e51fbb",
         ));
         let key: Vec<u8> = (0x80..=0xa3).collect();
-        let wrapped = octets(
+        let wrapped = decode_hex(
             "9739c06d3ed51eae71a067570bb051268a4694a0728e0c63ab7225659d2922127cc2b6c1a5d4ed014660d0bb627d81d1",
         );
         assert_eq!(wrap(&kwk, &key), Ok(wrapped.clone()));
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_octet_is_refused_alike() {
+    fn rejects_any_modified_byte_with_same_error() {
         let kwk = Secret::new(vec![7; 32]);
         let wrapped = wrap(&kwk, &[1; 68]).expect("fits");
         for position in 0..wrapped.len() {
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_outside_the_format_are_refused() {
+    fn rejects_invalid_lengths() {
         let kwk = Secret::new(vec![7; 32]);
         assert_eq!(wrap(&kwk, &[]), Err(WrapError));
         assert_eq!(wrap(&kwk, &[0; 257]), Err(WrapError));

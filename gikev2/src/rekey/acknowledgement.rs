@@ -9,15 +9,15 @@
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
-use super::mac_message::{self, Kind, Proven, ProvenError};
+use super::mac_message::{self, MacMessage, MacMessageError, MessageKind};
 
 /// Length of a registration ID in bytes.
 const REGISTRATION_ID_LENGTH: usize = 8;
 
 /// Fixed length of an acknowledgement in bytes.
-pub const ACKNOWLEDGEMENT_LENGTH: usize = mac_message::length(REGISTRATION_ID_LENGTH);
+pub const ACKNOWLEDGEMENT_LENGTH: usize = mac_message::message_len(REGISTRATION_ID_LENGTH);
 
-const KIND: Kind = Kind {
+const ACKNOWLEDGEMENT_KIND: MessageKind = MessageKind {
     exchange: ExchangeType::GETVPN_REKEY_ACK,
     flags: Flags::RESPONSE,
     notify: NotifyType::GETVPN_REGISTRATION_ID,
@@ -32,7 +32,7 @@ pub struct Acknowledgement {
     pub message_id: u32,
     /// The registration ID of the acknowledging member.
     pub registration_id: u64,
-    message: Proven<REGISTRATION_ID_LENGTH>,
+    message: MacMessage<REGISTRATION_ID_LENGTH>,
 }
 
 /// Builds the acknowledgement for rekey `message_id`, without the non-ESP marker. `key` is the
@@ -47,7 +47,13 @@ pub fn build(
     registration_id: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    mac_message::build(KIND, spi, message_id, &registration_id.to_be_bytes(), key)
+    mac_message::build(
+        ACKNOWLEDGEMENT_KIND,
+        spi,
+        message_id,
+        &registration_id.to_be_bytes(),
+        key,
+    )
 }
 
 /// Parses an acknowledgement, without the non-ESP marker.
@@ -55,8 +61,8 @@ pub fn build(
 /// # Errors
 ///
 /// [`MacMessageError`].
-pub fn parse(message: &[u8]) -> Result<Acknowledgement, ProvenError> {
-    let message = Proven::parse(KIND, message)?;
+pub fn parse(message: &[u8]) -> Result<Acknowledgement, MacMessageError> {
+    let message = MacMessage::parse(ACKNOWLEDGEMENT_KIND, message)?;
     Ok(Acknowledgement {
         spi: message.spi,
         message_id: message.message_id,

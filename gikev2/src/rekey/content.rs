@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use crate::Secret;
 use crate::crypto::public_key::PublicKey;
-use crate::exchange::delivery::{Deletes, InbandRekey, Registration, read_deletes};
+use crate::exchange::delivery::{Deletes, InbandRekey, Registration, collect_deletes};
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, Carrier, Mismatch};
+use crate::exchange::policy::{self, GsaExchange, KeyPolicyMismatch};
 use crate::keys::tree::WorkingKeyPath;
-use crate::wire::payload::Chain;
+use crate::wire::payload::PayloadChain;
 use crate::wire::private::PrivateUse;
 use crate::wire::{
     GroupControllerAuthenticationId, GroupSecurityAssociation, KeyDownload, Notify, RekeySaPolicy,
@@ -21,11 +21,11 @@ use super::RekeyError;
 use super::rekey_sa::RekeySa;
 
 /// Upper limit on a Rekey SA's lifetime, regardless of its policy: ten years.
-const LONGEST_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const MAX_REKEY_SA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The changes carried by a validated GSA_REKEY message.
 #[derive(Default)]
-pub(super) struct Content {
+pub(super) struct RekeyContent {
     pub(super) gsa: Option<GroupSecurityAssociation>,
     pub(super) data: Vec<(Spi, Secret)>,
     pub(super) new_rekey_sa: Option<RekeySa>,
@@ -39,10 +39,10 @@ pub(super) struct Content {
 
 /// Builds the Rekey SA from a registration, if it has one. Unsigned rekeys are not supported, so
 /// the policy must specify a signature algorithm that matches the AUTH_KEY.
-pub(super) fn registered_rekey_sa(
+pub(super) fn rekey_sa_from_registration(
     now: Instant,
     registration: &Registration,
-) -> Result<Option<RekeySa>, Mismatch> {
+) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
     let Some(policy) = registration.gsa.rekey() else {
         return Ok(None);
     };
@@ -61,39 +61,46 @@ pub(super) fn registered_rekey_sa(
         .signature_algorithm()
         .ok_or("no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
-    let auth_key = fitting_key(auth_key, algorithm)
+    let auth_key = parse_auth_key(auth_key, algorithm)
         .ok_or("AUTH_KEY does not match the signature algorithm")?;
-    let keys = key_download::rekey_keys(policy, material)?;
+    let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let expires = expiry(now, policy).ok_or("no lifetime")?;
-    let first = policy.initial_message_id.unwrap_or(0);
-    let next_auth_key = announced_key(&registration.gsa, algorithm)?;
+    let first_message_id = policy.initial_message_id.unwrap_or(0);
+    let next_auth_key = parse_next_auth_key(&registration.gsa, algorithm)?;
     let algorithm = algorithm.to_vec();
-    let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, first, expires);
+    let mut sa = RekeySa::new(
+        policy.spi,
+        keys,
+        algorithm,
+        auth_key,
+        first_message_id,
+        expires,
+    );
     sa.next_auth_key = next_auth_key;
     Ok(Some(sa))
 }
 
 /// Returns the next rekey signing key, if the policy announces one.
-fn announced_key(
+fn parse_next_auth_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
-) -> Result<Option<PublicKey>, Mismatch> {
+) -> Result<Option<PublicKey>, KeyPolicyMismatch> {
     let group_wide = gsa.group_wide.as_ref();
-    let Some(octets) = group_wide.and_then(|policy| policy.next_auth_key.as_deref()) else {
+    let Some(bytes) = group_wide.and_then(|policy| policy.next_auth_key.as_deref()) else {
         return Ok(None);
     };
-    fitting_key(octets, algorithm_identifier)
+    parse_auth_key(bytes, algorithm_identifier)
         .map(Some)
         .ok_or("the announced AUTH_KEY does not match the signature algorithm")
 }
 
 /// Builds the Rekey SA from a GSA_INBAND_REKEY, if it has one. The signing key and algorithm are
 /// inherited from `current`, because in-band rekeys cannot carry GCAUTH or AUTH_KEY (RFC 9838 §5).
-pub(super) fn inband_rekey_sa(
+pub(super) fn rekey_sa_from_inband(
     now: Instant,
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
-) -> Result<Option<RekeySa>, Mismatch> {
+) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
     let policy = rekey.gsa.as_ref().and_then(GroupSecurityAssociation::rekey);
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
@@ -102,17 +109,17 @@ pub(super) fn inband_rekey_sa(
     if current.spi == policy.spi {
         return Err("the new Rekey SA has the SPI of the old one");
     }
-    let keys = key_download::rekey_keys(policy, material)?;
+    let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let algorithm = current.algorithm_identifier.clone();
     let auth_key = current.auth_key.clone();
-    let expires = expiry(now, policy).unwrap_or(now + LONGEST_LIFE);
+    let expires = expiry(now, policy).unwrap_or(now + MAX_REKEY_SA_LIFETIME);
     let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, 0, expires);
     sa.next_auth_key.clone_from(&current.next_auth_key);
     Ok(Some(sa))
 }
 
 /// Parses an AUTH_KEY. Returns `None` if it is invalid or does not match the signature algorithm.
-fn fitting_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
+fn parse_auth_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
     PublicKey::from_spki(auth_key)
         .ok()
         .filter(|key| key.supports(algorithm_identifier))
@@ -120,24 +127,24 @@ fn fitting_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey
 
 fn expiry(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
     let seconds = policy.lifetime_seconds.filter(|seconds| *seconds > 0)?;
-    Some(now + Duration::from_secs(seconds.into()).min(LONGEST_LIFE))
+    Some(now + Duration::from_secs(seconds.into()).min(MAX_REKEY_SA_LIFETIME))
 }
 
 /// Parses and validates a GSA_REKEY received on `sa`.
-pub(super) fn read(
+pub(super) fn parse(
     now: Instant,
     sa: &RekeySa,
     path: &WorkingKeyPath,
-    chain: &Chain,
+    chain: &PayloadChain,
     private: PrivateUse,
-) -> Result<Content, RekeyError> {
-    let payloads = Payloads::read(chain, private).map_err(RekeyError::Unreadable)?;
-    let (deletes, deleted_rekey_sas) = read_deletes(&payloads.deletes);
-    let mut content = Content {
+) -> Result<RekeyContent, RekeyError> {
+    let payloads = Payloads::parse(chain, private).map_err(RekeyError::Unreadable)?;
+    let (deletes, deleted_rekey_sas) = collect_deletes(&payloads.deletes);
+    let mut content = RekeyContent {
         deletes,
         deleted_rekey_sas,
         notifies: payloads.notifies,
-        ..Content::default()
+        ..RekeyContent::default()
     };
     let (gsa, keys) = match (payloads.policy, payloads.key_download) {
         (Some(gsa), Some(keys)) => (gsa, keys),
@@ -153,48 +160,54 @@ pub(super) fn read(
             ));
         }
     };
-    check_rules(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
+    validate_rekey(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
     let default_key = sa.keys.key_wrap();
     content.data =
-        key_download::data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
+        key_download::unwrap_data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
     if let Some(auth_key) = keys.member().and_then(|bag| bag.auth_key.as_deref()) {
-        let key = fitting_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
+        let key = parse_auth_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
             "the new AUTH_KEY does not match the signature algorithm",
         ))?;
         content.auth_key = Some(key);
     }
     content.next_auth_key =
-        announced_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
+        parse_next_auth_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
     if let (Some(policy), Some(bag)) = (gsa.rekey(), keys.rekey()) {
-        let found = path
-            .follow(default_key, &bag.sa_keys, keys.wrap_keys())
+        let unwrapped = path
+            .unwrap_sa_key(default_key, &bag.sa_keys, keys.wrap_keys())
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
-        let new_keys = key_download::rekey_keys(policy, &found.key).map_err(RekeyError::Content)?;
+        let new_keys = key_download::split_rekey_sa_keys(policy, &unwrapped.key)
+            .map_err(RekeyError::Content)?;
         let auth_key = content
             .auth_key
             .clone()
             .unwrap_or_else(|| sa.auth_key.clone());
         let expires =
             expiry(now, policy).ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
-        let first = policy.initial_message_id.unwrap_or(0);
+        let first_message_id = policy.initial_message_id.unwrap_or(0);
         let algorithm = sa.algorithm_identifier.clone();
         content.new_rekey_sa = Some(RekeySa::new(
-            policy.spi, new_keys, algorithm, auth_key, first, expires,
+            policy.spi,
+            new_keys,
+            algorithm,
+            auth_key,
+            first_message_id,
+            expires,
         ));
-        content.new_path = found.path;
+        content.new_path = unwrapped.path;
     }
     content.gsa = Some(gsa);
     Ok(content)
 }
 
 /// Rejects policy and keys that are not allowed in a GSA_REKEY (RFC 9838 §2.4.1, §4.4.2.1.1, §5).
-fn check_rules(
+fn validate_rekey(
     sa: &RekeySa,
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
     keys: &KeyDownload,
-) -> Result<(), Mismatch> {
-    policy::check(gsa, notifies, Carrier::Rekey)?;
+) -> Result<(), KeyPolicyMismatch> {
+    policy::validate_gsa(gsa, notifies, GsaExchange::Rekey)?;
     if keys.member().is_some_and(|bag| !bag.sender_ids.is_empty()) {
         return Err("GM_SENDER_ID is only allowed in a registration");
     }

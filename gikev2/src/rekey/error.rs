@@ -31,15 +31,15 @@ pub enum RekeyError {
     /// period. Either an attacker delayed it or the local pseudotime is wrong. A retransmission is
     /// evaluated again.
     #[error(
-        "rekey too old: created at pseudotime {made_ms} ms, local pseudotime is {ours_ms} ms, maximum age is {allowed_ms} ms"
+        "rekey too old: created at pseudotime {created_ms} ms, local pseudotime is {local_ms} ms, maximum age is {max_age_ms} ms"
     )]
     TooOld {
         /// The group's pseudotime when the message was created.
-        made_ms: u64,
+        created_ms: u64,
         /// The receiver's current pseudotime.
-        ours_ms: u64,
+        local_ms: u64,
         /// The maximum allowed age of the message.
-        allowed_ms: u64,
+        max_age_ms: u64,
     },
     /// The fragment is a duplicate, is out of range, or was superseded by refragmentation.
     #[error("duplicate or out-of-range fragment")]

@@ -7,7 +7,7 @@
 use crate::Secret;
 use crate::crypto::prf::Prf;
 use crate::wire::header::HEADER_LENGTH;
-use crate::wire::message::write_clear;
+use crate::wire::message::write_unencrypted;
 use crate::wire::payload::PAYLOAD_HEADER_LENGTH;
 use crate::wire::private::ACKNOWLEDGEMENT_MAC_LENGTH;
 use crate::wire::{
@@ -16,16 +16,20 @@ use crate::wire::{
 };
 
 /// Length in bytes of the fixed Notify fields that precede the data.
-const NOTIFY_FIXED: usize = 4;
+const NOTIFY_HEADER_LENGTH: usize = 4;
 
 /// Returns the length of a message with `content_len` bytes of notification data before the MAC.
-pub(super) const fn length(content: usize) -> usize {
-    HEADER_LENGTH + PAYLOAD_HEADER_LENGTH + NOTIFY_FIXED + content + ACKNOWLEDGEMENT_MAC_LENGTH
+pub(super) const fn message_len(content_len: usize) -> usize {
+    HEADER_LENGTH
+        + PAYLOAD_HEADER_LENGTH
+        + NOTIFY_HEADER_LENGTH
+        + content_len
+        + ACKNOWLEDGEMENT_MAC_LENGTH
 }
 
 /// The exchange type, flags and notification type that identify a private message.
 #[derive(Clone, Copy)]
-pub(super) struct Kind {
+pub(super) struct MessageKind {
     pub(super) exchange: ExchangeType,
     pub(super) flags: Flags,
     pub(super) notify: NotifyType,
@@ -33,7 +37,7 @@ pub(super) struct Kind {
 
 /// A parsed private message. Unauthenticated until [`MacMessage::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Proven<const LENGTH: usize> {
+pub(super) struct MacMessage<const LENGTH: usize> {
     pub(super) spi: RekeySpi,
     pub(super) message_id: u32,
     pub(super) content: [u8; LENGTH],
@@ -43,18 +47,18 @@ pub(super) struct Proven<const LENGTH: usize> {
 
 /// An error parsing a MAC-authenticated private message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ProvenError {
+pub enum MacMessageError {
     /// The message cannot be parsed.
     #[error("malformed message")]
     Malformed(#[from] ParseError),
     /// The message is well-formed but not of the expected kind.
     #[error("unexpected message type")]
-    AnotherKind,
+    UnexpectedKind,
 }
 
 /// Encodes a message and its MAC, without the non-ESP marker.
 pub(super) fn build(
-    kind: Kind,
+    kind: MessageKind,
     spi: RekeySpi,
     message_id: u32,
     content: &[u8],
@@ -68,43 +72,46 @@ pub(super) fn build(
         flags: kind.flags,
         message_id,
     };
-    let header_octets = header.to_bytes(length(content.len()))?;
-    let mac = Prf::HmacSha256.compute(key.as_bytes(), &[&header_octets, content]);
+    let header_bytes = header.to_bytes(message_len(content.len()))?;
+    let mac = Prf::HmacSha256.compute(key.as_bytes(), &[&header_bytes, content]);
     let mut data = content.to_vec();
     data.extend_from_slice(mac.as_bytes());
-    write_clear(&header, &[Payload::Notify(Notify::new(kind.notify, &data))])
+    write_unencrypted(&header, &[Payload::Notify(Notify::new(kind.notify, &data))])
 }
 
-impl<const LENGTH: usize> Proven<LENGTH> {
+impl<const LENGTH: usize> MacMessage<LENGTH> {
     /// Parses a message of the given `kind`, without the non-ESP marker.
-    pub(super) fn parse(kind: Kind, message: &[u8]) -> Result<Self, ProvenError> {
-        let other = ProvenError::AnotherKind;
+    pub(super) fn parse(kind: MessageKind, message: &[u8]) -> Result<Self, MacMessageError> {
+        let unexpected = MacMessageError::UnexpectedKind;
         // This parser runs on every datagram, so check the header first to reject most other
         // messages cheaply.
         let header = Header::parse(message)?;
         if header.exchange != kind.exchange
             || header.flags.is_response() != kind.flags.is_response()
         {
-            return Err(other);
+            return Err(unexpected);
         }
         let parsed = Message::parse(message)?;
         if parsed.protected.is_some() {
-            return Err(other);
+            return Err(unexpected);
         }
-        let [Payload::Notify(notify)] = parsed.clear.as_slice() else {
-            return Err(other);
+        let [Payload::Notify(notify)] = parsed.unencrypted.as_slice() else {
+            return Err(unexpected);
         };
         let about_ike_sa = notify.protocol == ProtocolId::NONE && notify.spi.is_empty();
         if notify.notify_type != kind.notify || !about_ike_sa {
-            return Err(other);
+            return Err(unexpected);
         }
-        let (content, mac) = notify.data.split_first_chunk::<LENGTH>().ok_or(other)?;
+        let (content, mac) = notify
+            .data
+            .split_first_chunk::<LENGTH>()
+            .ok_or(unexpected)?;
         Ok(Self {
             spi: header.rekey_spi(),
             message_id: header.message_id,
             content: *content,
-            header: *message.first_chunk().ok_or(other)?,
-            mac: mac.try_into().map_err(|_| other)?,
+            header: *message.first_chunk().ok_or(unexpected)?,
+            mac: mac.try_into().map_err(|_| unexpected)?,
         })
     }
 

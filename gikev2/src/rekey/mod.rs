@@ -18,7 +18,7 @@ pub mod sender;
 pub mod time;
 
 pub use error::RekeyError;
-pub use mac_message::ProvenError;
+pub use mac_message::MacMessageError;
 
 /// Message ID (and GDOI sequence number) of the message that deletes a Rekey SA after a cold start
 /// of the key servers.

@@ -12,29 +12,29 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crate::crypto::aead::AeadKey;
-use crate::exchange::reassembly::{Part, Reassembly};
+use crate::exchange::reassembly::{DecryptedFragment, Reassembly};
 use crate::wire::fragment::EncryptedFragment;
-use crate::wire::payload::Chain;
+use crate::wire::payload::PayloadChain;
 
 use super::RekeyError;
 
 /// Maximum number of rekeys being reassembled at once. A key server sends rekeys sequentially, but
 /// they may overlap in transit.
-pub(super) const MOST_SETS: usize = 4;
+pub(super) const MAX_FRAGMENT_SETS: usize = 4;
 
 /// A decrypted rekey with valid ICVs: the payload chain, the SK header's flags byte, and the hashes
 /// of its datagrams.
-pub(super) type Opening = (Chain, u8, Vec<[u8; 32]>);
+pub(super) type DecryptedRekey = (PayloadChain, u8, Vec<[u8; 32]>);
 
 /// The partially reassembled messages of one Rekey SA.
 #[derive(Default)]
-pub(super) struct Incomplete {
+pub(super) struct RekeyReassembly {
     /// Fragment sets, ordered from least to most recently updated.
-    sets: Vec<Set>,
+    sets: Vec<FragmentSet>,
 }
 
 /// The fragments of a message that is incomplete or whose signature has not verified.
-struct Set {
+struct FragmentSet {
     message_id: u32,
     /// The message's Total Fragments value.
     total: u16,
@@ -43,44 +43,45 @@ struct Set {
     digests: BTreeMap<u16, [u8; 32]>,
 }
 
-impl Set {
+impl FragmentSet {
     /// Returns whether this fragment is already stored and can be ignored. Always `false` for a
     /// complete message that failed verification, because its signing key may have been announced
     /// since.
-    fn has(&self, number: u16, digest: &[u8; 32]) -> bool {
+    fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
 }
 
-impl Incomplete {
+impl RekeyReassembly {
     /// Stores a fragment and the hash of its datagram, and returns the message if it is complete.
     ///
     /// The fragments are kept until [`Self::discard_through`], so that forged fragments can be
     /// replaced if the signature does not verify.
-    pub(super) fn collect(
+    pub(super) fn add_fragment(
         &mut self,
         now: Instant,
         message_id: u32,
         fragment: &EncryptedFragment<'_>,
         digest: [u8; 32],
         key: &AeadKey,
-    ) -> Result<Option<Opening>, RekeyError> {
+    ) -> Result<Option<DecryptedRekey>, RekeyError> {
         let position = fragment.position;
-        let known = self
+        let existing = self
             .sets
             .iter()
             .position(|set| (set.message_id, set.total) == (message_id, position.total));
-        let copy = known
+        let duplicate = existing
             .and_then(|index| self.sets.get(index))
-            .is_some_and(|set| set.has(position.number, &digest));
-        if copy || !Reassembly::default().wants(message_id, position) {
+            .is_some_and(|set| set.is_duplicate(position.number, &digest));
+        if duplicate || !Reassembly::default().accepts(message_id, position) {
             return Err(RekeyError::Fragment);
         }
         // Verify the ICV first, so that an invalid fragment is not stored and evicts nothing.
-        let part = Part::open(message_id, fragment, key).map_err(|_| RekeyError::Integrity)?;
-        let mut set = match known {
+        let decrypted = DecryptedFragment::open(message_id, fragment, key)
+            .map_err(|_| RekeyError::Integrity)?;
+        let mut set = match existing {
             Some(index) => self.sets.remove(index),
-            None => Set {
+            None => FragmentSet {
                 message_id,
                 total: position.total,
                 reassembly: Reassembly::default(),
@@ -88,29 +89,29 @@ impl Incomplete {
             },
         };
         set.digests.insert(position.number, digest);
-        set.reassembly.keep(now, part);
-        let opening = set.reassembly.whole().map(|(chain, flags)| {
+        set.reassembly.insert_or_replace(now, decrypted);
+        let message = set.reassembly.assemble().map(|(chain, flags)| {
             let digests = set.digests.values().copied().collect();
             (chain, flags, digests)
         });
-        self.keep(set);
-        Ok(opening)
+        self.store_set(set);
+        Ok(message)
     }
 
     /// Stores an updated fragment set. If the buffer is full, evicts the least recently updated
     /// set, because the fragments of a genuine rekey arrive close together.
-    fn keep(&mut self, set: Set) {
+    fn store_set(&mut self, set: FragmentSet) {
         if set.reassembly.deadline().is_none() {
             return; // The set exceeded the size limit.
         }
-        if self.sets.len() >= MOST_SETS {
+        if self.sets.len() >= MAX_FRAGMENT_SETS {
             self.sets.remove(0);
         }
         self.sets.push(set);
     }
 
     /// Discards messages up to and including `message_id`, which can no longer be accepted.
-    pub(super) fn forget_until(&mut self, message_id: u32) {
+    pub(super) fn discard_through(&mut self, message_id: u32) {
         self.sets.retain(|set| set.message_id > message_id);
     }
 
@@ -131,7 +132,7 @@ impl Incomplete {
     /// Returns the number of buffered messages and their total size in bytes.
     #[cfg(test)]
     pub(super) fn size(&self) -> (usize, usize) {
-        let octets = self.sets.iter().map(|set| set.reassembly.octets());
-        (self.sets.len(), octets.sum())
+        let bytes = self.sets.iter().map(|set| set.reassembly.buffered_bytes());
+        (self.sets.len(), bytes.sum())
     }
 }

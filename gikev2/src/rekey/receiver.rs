@@ -15,17 +15,17 @@ use super::error::RekeyError;
 use super::rekey_sa::RekeySa;
 use super::{content, time};
 
-pub use gsa_rekey::{Accepted, Received};
+pub use gsa_rekey::{AcceptedRekey, RekeyOutcome};
 
 /// Maximum number of Rekey SAs kept at once: the active SA, its successor and recently replaced
 /// SAs.
-const MOST_REKEY_SAS: usize = 4;
+const MAX_REKEY_SAS: usize = 4;
 
 /// Maximum number of announced future Rekey SA SPIs to store.
-const MOST_ANNOUNCED: usize = 16;
+const MAX_ANNOUNCED_SPIS: usize = 16;
 
 /// How long a retired Rekey SA is kept to acknowledge retransmissions of its last message.
-const RECOGNITION: Duration = Duration::from_secs(60);
+const RETIRED_SA_RETENTION: Duration = Duration::from_secs(60);
 
 /// A member's GSA_REKEY receiver, which holds the Rekey SAs of one group.
 pub struct Receiver {
@@ -33,17 +33,17 @@ pub struct Receiver {
     sas: Vec<RekeySa>,
     working_key_path: WorkingKeyPath,
     acknowledgement: Option<(u64, Secret)>,
-    announced: BTreeSet<RekeySpi>,
+    announced_spis: BTreeSet<RekeySpi>,
     /// The most recently announced Deactivation Time Delay (DTD).
     deactivation_delay: Duration,
     /// The interpretation of the key server's private-use numbers.
     private: PrivateUse,
-    refused_policy: Option<GroupSecurityAssociation>,
+    rejected_policy: Option<GroupSecurityAssociation>,
 }
 
 /// A member's position in its group's sequence of rekeys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub struct RekeyPosition {
     /// The SPI of the newest Rekey SA.
     spi: RekeySpi,
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
@@ -61,7 +61,8 @@ impl Receiver {
         now: Instant,
         registration: &mut Registration,
     ) -> Result<Option<Self>, RekeyError> {
-        let sa = content::registered_rekey_sa(now, registration).map_err(RekeyError::Setup)?;
+        let sa =
+            content::rekey_sa_from_registration(now, registration).map_err(RekeyError::Setup)?;
         let Some(sa) = sa else {
             return Ok(None);
         };
@@ -69,12 +70,12 @@ impl Receiver {
             sas: Vec::new(),
             working_key_path: WorkingKeyPath::default(),
             acknowledgement: None,
-            announced: BTreeSet::new(),
+            announced_spis: BTreeSet::new(),
             deactivation_delay: Duration::ZERO,
             private: registration.private,
-            refused_policy: None,
+            rejected_policy: None,
         };
-        receiver.adopt(now, sa, registration);
+        receiver.apply_registration(now, sa, registration);
         Ok(Some(receiver))
     }
 
@@ -83,13 +84,13 @@ impl Receiver {
     ///
     /// The message was authentic, so traffic covered by this policy must not be sent unencrypted,
     /// even though there is no key for it.
-    pub fn take_refused_policy(&mut self) -> Option<GroupSecurityAssociation> {
-        self.refused_policy.take()
+    pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
+        self.rejected_policy.take()
     }
 
     /// Returns the current position in the rekey sequence, or `None` if there is no Rekey SA.
-    pub fn position(&self) -> Option<Position> {
-        self.sas.last().map(|sa| Position {
+    pub fn position(&self) -> Option<RekeyPosition> {
+        self.sas.last().map(|sa| RekeyPosition {
             spi: sa.spi,
             next_message_id: sa.next_message_id,
         })
@@ -107,11 +108,13 @@ impl Receiver {
         let Some(policy) = registration.gsa.rekey() else {
             return false;
         };
-        let first = policy.initial_message_id.unwrap_or(0);
+        let first_message_id = policy.initial_message_id.unwrap_or(0);
         let newest = self.sas.last().map(|sa| sa.spi);
         self.sas.iter().any(|sa| {
-            let counted = sa.next_message_id.is_none_or(|next| next <= first);
-            sa.spi == policy.spi && (newest != Some(sa.spi) || !counted)
+            let up_to_date = sa
+                .next_message_id
+                .is_none_or(|next| next <= first_message_id);
+            sa.spi == policy.spi && (newest != Some(sa.spi) || !up_to_date)
         })
     }
 
@@ -128,10 +131,10 @@ impl Receiver {
         now: Instant,
         registration: &mut Registration,
     ) -> Result<(), RekeyError> {
-        let sa = content::registered_rekey_sa(now, registration)
+        let sa = content::rekey_sa_from_registration(now, registration)
             .and_then(|sa| sa.ok_or("the registration has no Rekey SA"))
             .map_err(RekeyError::Setup)?;
-        self.adopt(now, sa, registration);
+        self.apply_registration(now, sa, registration);
         Ok(())
     }
 
@@ -147,10 +150,10 @@ impl Receiver {
         now: Instant,
         rekey: &InbandRekey,
     ) -> Result<Option<RekeySpi>, RekeyError> {
-        let new =
-            content::inband_rekey_sa(now, self.sas.last(), rekey).map_err(RekeyError::Setup)?;
+        let new = content::rekey_sa_from_inband(now, self.sas.last(), rekey)
+            .map_err(RekeyError::Setup)?;
         if let Some(gsa) = &rekey.gsa {
-            self.note_announcements(gsa);
+            self.record_next_spis_and_delay(gsa);
         }
         let spi = new.as_ref().map(|sa| sa.spi);
         if let Some(new) = new {
@@ -160,13 +163,18 @@ impl Receiver {
         Ok(spi)
     }
 
-    fn adopt(&mut self, now: Instant, mut sa: RekeySa, registration: &mut Registration) {
+    fn apply_registration(
+        &mut self,
+        now: Instant,
+        mut sa: RekeySa,
+        registration: &mut Registration,
+    ) {
         if let Some(index) = self.sas.iter().position(|known| known.spi == sa.spi) {
             let known = self.sas.remove(index);
-            sa.continue_from(known);
+            sa.inherit_replay_state(known);
         }
         self.private = registration.private;
-        self.note_announcements(&registration.gsa);
+        self.record_next_spis_and_delay(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
         let key = &registration.acknowledgement_key;
         self.acknowledgement = registration.registration_id.map(|id| (id, key.duplicate()));
@@ -175,59 +183,62 @@ impl Receiver {
 
     /// Activates a new Rekey SA and retires the older SAs after the deactivation delay.
     fn install(&mut self, now: Instant, sa: RekeySa) {
-        let retires = now + self.deactivation_delay;
+        let retires_at = now + self.deactivation_delay;
         for old in &mut self.sas {
-            old.retires = Some(old.retires.map_or(retires, |earlier| earlier.min(retires)));
+            old.retires_at = Some(
+                old.retires_at
+                    .map_or(retires_at, |earlier| earlier.min(retires_at)),
+            );
         }
-        if self.sas.len() >= MOST_REKEY_SAS {
+        if self.sas.len() >= MAX_REKEY_SAS {
             self.sas.remove(0);
         }
-        self.announced.remove(&sa.spi);
+        self.announced_spis.remove(&sa.spi);
         self.sas.push(sa);
     }
 
-    fn note_announcements(&mut self, gsa: &GroupSecurityAssociation) {
+    fn record_next_spis_and_delay(&mut self, gsa: &GroupSecurityAssociation) {
         if let Some(policy) = gsa.rekey() {
-            for spi in policy.next_spis.iter().take(MOST_ANNOUNCED) {
-                if self.announced.len() < MOST_ANNOUNCED {
-                    self.announced.insert(*spi);
+            for spi in policy.next_spis.iter().take(MAX_ANNOUNCED_SPIS) {
+                if self.announced_spis.len() < MAX_ANNOUNCED_SPIS {
+                    self.announced_spis.insert(*spi);
                 }
             }
         }
         let group_wide = gsa.group_wide.as_ref();
-        let stated = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
-        self.deactivation_delay = match stated {
+        let delay_seconds = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
+        self.deactivation_delay = match delay_seconds {
             Some(seconds) => Duration::from_secs(seconds.into()),
             // An absent deactivation delay means zero (RFC 9838 §4.4.3.1.1).
-            None if self.private == PrivateUse::Foreign => Duration::ZERO,
+            None if self.private == PrivateUse::ThirdParty => Duration::ZERO,
             None => self.deactivation_delay,
         };
     }
 
     /// Retires the deleted Rekey SAs so that they accept no new messages.
-    fn retire(&mut self, now: Instant, deletes: &Deletes, named: &[RekeySpi]) {
+    fn retire(&mut self, now: Instant, deletes: &Deletes, deleted_spis: &[RekeySpi]) {
         for sa in &mut self.sas {
-            if deletes.excluded || named.contains(&sa.spi) {
-                sa.retires = Some(now);
+            if deletes.excluded || deleted_spis.contains(&sa.spi) {
+                sa.retires_at = Some(now);
             }
         }
     }
 
     /// Returns whether an IKE message (without the non-ESP marker) has the SPI of a known or
     /// announced Rekey SA. Used to dispatch messages to groups.
-    pub fn owns(&self, message: &[u8]) -> bool {
+    pub fn matches_message(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
             let spi = header.rekey_spi();
-            self.sas.iter().any(|sa| sa.spi == spi) || self.announced.contains(&spi)
+            self.sas.iter().any(|sa| sa.spi == spi) || self.announced_spis.contains(&spi)
         })
     }
 
     /// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, and
     /// `estimate_ms` is the local pseudotime estimate. Returns `None` without a registration ID or
     /// Rekey SA.
-    pub fn ask_pseudotime(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
+    pub fn build_pseudotime_query(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::ask(
+        time::build_query(
             self.sas.last()?.spi,
             *registration_id,
             nonce,
@@ -239,29 +250,29 @@ impl Receiver {
 
     /// Builds a registration check, without non-ESP marker; `nonce` is random. Returns `None`
     /// without a Rekey SA, and for third-party key servers.
-    pub fn check_registration(&self, nonce: u64) -> Option<Vec<u8>> {
+    pub fn build_registration_check(&self, nonce: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        let sa = self.in_force()?;
-        time::check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
+        let sa = self.active_sa()?;
+        time::build_check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
     }
 
     /// Parses `message` (without non-ESP marker) as the response to the registration check with
     /// `nonce`.
-    pub fn read_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
+    pub fn parse_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::read_check_response(message, *registration_id, nonce, key)
+        time::parse_check_response(message, *registration_id, nonce, key)
     }
 
     /// Returns the pseudotime in milliseconds if `message` (without the non-ESP marker) is the
     /// response to the query with `nonce`.
-    pub fn read_pseudotime(&self, nonce: u64, message: &[u8]) -> Option<u64> {
+    pub fn parse_pseudotime_response(&self, nonce: u64, message: &[u8]) -> Option<u64> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::read_answer(message, *registration_id, nonce, key)
+        time::parse_response(message, *registration_id, nonce, key)
     }
 
     /// Removes expired and retired Rekey SAs, and fragment sets that have timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.sas.retain(|sa| forgotten(sa) > now);
+        self.sas.retain(|sa| removal_time(sa) > now);
         for sa in &mut self.sas {
             sa.handle_timeout(now);
         }
@@ -270,31 +281,31 @@ impl Receiver {
     /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let sas = || self.sas.iter();
-        let ends = sas().map(|sa| (forgotten(sa), "end of a Rekey SA"));
+        let removals = sas().map(|sa| (removal_time(sa), "end of a Rekey SA"));
         let fragments = sas().filter_map(|sa| Some((sa.reassembly_deadline()?, "reassembly")));
-        ends.chain(fragments).min()
+        removals.chain(fragments).min()
     }
 
     /// Returns the expiry time of the newest active Rekey SA, by which the member must have
     /// registered again. Returns `None` if no Rekey SA is active.
-    pub fn expires(&self) -> Option<Instant> {
-        self.in_force().map(|sa| sa.expires)
+    pub fn expires_at(&self) -> Option<Instant> {
+        self.active_sa().map(|sa| sa.expires_at)
     }
 
     /// Returns the SPI of the newest active Rekey SA.
-    pub fn current(&self) -> Option<RekeySpi> {
-        self.in_force().map(|sa| sa.spi)
+    pub fn active_spi(&self) -> Option<RekeySpi> {
+        self.active_sa().map(|sa| sa.spi)
     }
 
-    fn in_force(&self) -> Option<&RekeySa> {
-        self.sas.iter().rfind(|sa| sa.retires.is_none())
+    fn active_sa(&self) -> Option<&RekeySa> {
+        self.sas.iter().rfind(|sa| sa.retires_at.is_none())
     }
 }
 
 /// Returns the time at which a Rekey SA can be removed.
-fn forgotten(sa: &RekeySa) -> Instant {
-    match sa.retires {
-        Some(retires) => sa.expires.min(retires + RECOGNITION),
-        None => sa.expires,
+fn removal_time(sa: &RekeySa) -> Instant {
+    match sa.retires_at {
+        Some(retires_at) => sa.expires_at.min(retires_at + RETIRED_SA_RETENTION),
+        None => sa.expires_at,
     }
 }

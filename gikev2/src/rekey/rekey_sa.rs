@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use crate::crypto::digest::sha256;
 use crate::crypto::public_key::PublicKey;
-use crate::exchange::encrypted::authenticated_octets;
+use crate::exchange::encrypted::authenticated_bytes;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
-use crate::wire::payload::Chain;
-use crate::wire::{Header, Message, Protected, RekeySpi};
+use crate::wire::payload::PayloadChain;
+use crate::wire::{Header, Message, ProtectedPayload, RekeySpi};
 
 use super::RekeyError;
-use super::reassembly::{Incomplete, Opening};
+use super::reassembly::{DecryptedRekey, RekeyReassembly};
 
 /// Minimum interval between acknowledgements of the same message.
-const ACKNOWLEDGEMENT_PAUSE: Duration = Duration::from_millis(50);
+const MIN_ACK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A Rekey SA with its keys, anti-replay state and reassembly buffer.
 pub(super) struct RekeySa {
@@ -29,36 +29,36 @@ pub(super) struct RekeySa {
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     pub(super) next_message_id: Option<u32>,
     /// The time at which the SA expires.
-    pub(super) expires: Instant,
+    pub(super) expires_at: Instant,
     /// The time from which this replaced or deleted SA rejects new messages. Retransmissions of its
     /// last message are still recognized.
-    pub(super) retires: Option<Instant>,
-    last: Option<Last>,
-    incomplete: Incomplete,
+    pub(super) retires_at: Option<Instant>,
+    last_message: Option<LastMessage>,
+    reassembly: RekeyReassembly,
 }
 
 /// A record of the last authentic message, used to recognize retransmissions.
-struct Last {
+struct LastMessage {
     message_id: u32,
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
     /// The time of the latest acknowledgement. `None` if the message was not applied, so that the
     /// member does not report itself as up to date.
-    acknowledged: Option<Instant>,
+    acknowledged_at: Option<Instant>,
 }
 
 /// A rekey with a valid signature from the key server.
-pub(super) struct Authentic {
+pub(super) struct AuthenticatedRekey {
     pub(super) message_id: u32,
-    pub(super) chain: Chain,
+    pub(super) chain: PayloadChain,
     /// Whether this is the first message signed by the announced next key, which now becomes the
     /// SA's `auth_key`.
     pub(super) new_signer: bool,
 }
 
 /// The result of authenticating a GSA_REKEY datagram.
-pub(super) enum Step {
-    Authentic(Authentic),
+pub(super) enum AuthOutcome {
+    Authentic(AuthenticatedRekey),
     Incomplete,
     Duplicate { message_id: u32, acknowledge: bool },
 }
@@ -70,7 +70,7 @@ impl RekeySa {
         algorithm_identifier: Vec<u8>,
         auth_key: PublicKey,
         first_message_id: u32,
-        expires: Instant,
+        expires_at: Instant,
     ) -> Self {
         Self {
             spi,
@@ -79,35 +79,35 @@ impl RekeySa {
             auth_key,
             next_auth_key: None,
             next_message_id: Some(first_message_id),
-            expires,
-            retires: None,
-            last: None,
-            incomplete: Incomplete::default(),
+            expires_at,
+            retires_at: None,
+            last_message: None,
+            reassembly: RekeyReassembly::default(),
         }
     }
 
     /// Carries over the anti-replay state from an earlier instance of the same Rekey SA.
-    pub(super) fn continue_from(&mut self, earlier: Self) {
+    pub(super) fn inherit_replay_state(&mut self, earlier: Self) {
         self.next_message_id = match (self.next_message_id, earlier.next_message_id) {
-            (Some(ours), Some(theirs)) => Some(ours.max(theirs)),
+            (Some(current), Some(previous)) => Some(current.max(previous)),
             _ => None,
         };
-        self.last = earlier.last;
+        self.last_message = earlier.last_message;
     }
 
     /// Marks the last authentic message as applied and acknowledged, so that its retransmissions
     /// are acknowledged too.
     pub(super) fn acknowledge_last(&mut self, now: Instant) {
-        if let Some(last) = &mut self.last {
-            last.acknowledged = Some(now);
+        if let Some(last) = &mut self.last_message {
+            last.acknowledged_at = Some(now);
         }
     }
 
     /// Rolls back the acceptance of the last message, `message_id`, so that a retransmission is
     /// evaluated again.
-    pub(super) fn take_back(&mut self, message_id: u32) {
+    pub(super) fn roll_back(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
-        self.last = None;
+        self.last_message = None;
     }
 
     /// Authenticates a datagram with a cheap replay check, then the ICV, then the signature. The
@@ -116,23 +116,23 @@ impl RekeySa {
         &mut self,
         now: Instant,
         message: &Message<'_>,
-        octets: &[u8],
-    ) -> Result<Step, RekeyError> {
+        bytes: &[u8],
+    ) -> Result<AuthOutcome, RekeyError> {
         let header = message.header;
         let message_id = header.message_id;
-        let digest = sha256(&[octets]);
-        if let Some(last) = &mut self.last
+        let digest = sha256(&[bytes]);
+        if let Some(last) = &mut self.last_message
             && last.message_id == message_id
             && last.digests.contains(&digest)
         {
             let due = last
-                .acknowledged
-                .is_some_and(|at| now.saturating_duration_since(at) >= ACKNOWLEDGEMENT_PAUSE);
-            let acknowledge = due && protect::asks_for_answer(message);
+                .acknowledged_at
+                .is_some_and(|at| now.saturating_duration_since(at) >= MIN_ACK_INTERVAL);
+            let acknowledge = due && protect::is_unfragmented_or_first_fragment(message);
             if acknowledge {
-                last.acknowledged = Some(now);
+                last.acknowledged_at = Some(now);
             }
-            return Ok(Step::Duplicate {
+            return Ok(AuthOutcome::Duplicate {
                 message_id,
                 acknowledge,
             });
@@ -147,24 +147,24 @@ impl RekeySa {
                 expected,
             });
         }
-        if self.retires.is_some_and(|retires| retires <= now) {
+        if self.retires_at.is_some_and(|retires_at| retires_at <= now) {
             return Err(RekeyError::UnknownSpi { announced: false });
         }
         let Some((chain, flags, digests)) = self.open(now, message, digest)? else {
-            return Ok(Step::Incomplete);
+            return Ok(AuthOutcome::Incomplete);
         };
-        let new_signer = self.verify(&header, flags, &chain)?;
+        let new_signer = self.verify_signature(&header, flags, &chain)?;
         if new_signer && let Some(key) = self.next_auth_key.take() {
             self.auth_key = key;
         }
         self.next_message_id = message_id.checked_add(1);
-        self.incomplete.forget_until(message_id);
-        self.last = Some(Last {
+        self.reassembly.discard_through(message_id);
+        self.last_message = Some(LastMessage {
             message_id,
             digests,
-            acknowledged: None,
+            acknowledged_at: None,
         });
-        Ok(Step::Authentic(Authentic {
+        Ok(AuthOutcome::Authentic(AuthenticatedRekey {
             message_id,
             chain,
             new_signer,
@@ -177,48 +177,53 @@ impl RekeySa {
         now: Instant,
         message: &Message<'_>,
         digest: [u8; 32],
-    ) -> Result<Option<Opening>, RekeyError> {
+    ) -> Result<Option<DecryptedRekey>, RekeyError> {
         let key = self.keys.encryption();
         match &message.protected {
             None => Err(RekeyError::Header),
-            Some(Protected::Whole(payload)) => {
+            Some(ProtectedPayload::Unfragmented(payload)) => {
                 let chain = payload.open(key).map_err(|_| RekeyError::Integrity)?;
                 Ok(Some((chain, payload.flags, vec![digest])))
             }
-            Some(Protected::Fragment(fragment)) => {
+            Some(ProtectedPayload::Fragment(fragment)) => {
                 let message_id = message.header.message_id;
-                self.incomplete
-                    .collect(now, message_id, fragment, digest, key)
+                self.reassembly
+                    .add_fragment(now, message_id, fragment, digest, key)
             }
         }
     }
 
     /// Verifies the AUTH signature over the reassembled message (RFC 9838 §2.4.1.1). Returns `true`
     /// if it was signed by the announced next key, and `false` for the current key.
-    fn verify(&self, header: &Header, flags: u8, chain: &Chain) -> Result<bool, RekeyError> {
+    fn verify_signature(
+        &self,
+        header: &Header,
+        flags: u8,
+        chain: &PayloadChain,
+    ) -> Result<bool, RekeyError> {
         let unsigned = || RekeyError::Signature("no AUTH payload with a digital signature");
         let range = chain.signature_range().map_err(RekeyError::Malformed)?;
         let range = range.ok_or_else(unsigned)?;
         // The ASN.1 Length and AlgorithmIdentifier fields precede the signature value.
         let identifier = &self.algorithm_identifier;
-        let announced = chain.octets.get(..range.start).unwrap_or_default();
+        let prefix = chain.bytes.get(..range.start).unwrap_or_default();
         let length = u8::try_from(identifier.len()).unwrap_or(u8::MAX);
-        let fits = announced
+        let algorithm_matches = prefix
             .strip_suffix(identifier.as_slice())
             .and_then(<[u8]>::last)
             == Some(&length);
-        if !fits {
+        if !algorithm_matches {
             return Err(RekeyError::Signature(
                 "the signature algorithm differs from the one received at registration",
             ));
         }
         let mut zeroed = chain.clone();
-        let field = zeroed.octets.get_mut(range).ok_or_else(unsigned)?;
+        let field = zeroed.bytes.get_mut(range).ok_or_else(unsigned)?;
         let signature = field.to_vec();
         field.fill(0);
-        let octets = authenticated_octets(header, flags, &zeroed)
+        let bytes = authenticated_bytes(header, flags, &zeroed)
             .map_err(|_| RekeyError::Signature("the message is too long to be signed"))?;
-        let signed_by = |key: &PublicKey| key.verify(identifier, &octets, &signature).is_ok();
+        let signed_by = |key: &PublicKey| key.verify(identifier, &bytes, &signature).is_ok();
         if signed_by(&self.auth_key) {
             Ok(false)
         } else if self.next_auth_key.as_ref().is_some_and(signed_by) {
@@ -232,12 +237,12 @@ impl RekeySa {
 
     /// Discards incomplete messages whose reassembly has timed out.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.incomplete.handle_timeout(now);
+        self.reassembly.handle_timeout(now);
     }
 
     /// Returns the earliest reassembly deadline.
     pub(super) fn reassembly_deadline(&self) -> Option<Instant> {
-        self.incomplete.deadline()
+        self.reassembly.deadline()
     }
 }
 
@@ -248,8 +253,8 @@ mod tests {
     use crate::crypto::aead::AeadAlgorithm;
     use crate::crypto::signature::SignatureAlgorithm;
     use crate::exchange::encrypted::seal_fragment;
-    use crate::exchange::reassembly::MAXIMUM_OCTETS;
-    use crate::rekey::reassembly::MOST_SETS;
+    use crate::exchange::reassembly::MAX_REASSEMBLED_LEN;
+    use crate::rekey::reassembly::MAX_FRAGMENT_SETS;
     use crate::wire::fragment::FragmentNumber;
     use crate::wire::{EncryptionId, ExchangeType, Flags, Header, PayloadType};
 
@@ -300,35 +305,37 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_the_kek_cannot_fill_our_memory_with_fragments() {
+    fn fragment_flood_from_member_uses_bounded_memory() {
         let now = Instant::now();
         let mut sa = rekey_sa(now);
         for message_id in 0..200 {
             for number in 1..20 {
-                let octets = fragment(&sa, message_id, number, 128, 1000);
-                let message = Message::parse(&octets).expect("parses");
-                let _ = sa.authenticate(now, &message, &octets);
-                let (sets, octets) = sa.incomplete.size();
-                assert!(sets <= MOST_SETS && octets <= MOST_SETS * MAXIMUM_OCTETS);
+                let bytes = fragment(&sa, message_id, number, 128, 1000);
+                let message = Message::parse(&bytes).expect("parses");
+                let _ = sa.authenticate(now, &message, &bytes);
+                let (sets, bytes) = sa.reassembly.size();
+                assert!(
+                    sets <= MAX_FRAGMENT_SETS && bytes <= MAX_FRAGMENT_SETS * MAX_REASSEMBLED_LEN
+                );
             }
         }
         assert!(sa.reassembly_deadline().is_some());
         sa.handle_timeout(now + Duration::from_secs(60));
-        assert_eq!(sa.incomplete.size(), (0, 0));
+        assert_eq!(sa.reassembly.size(), (0, 0));
         assert_eq!(sa.reassembly_deadline(), None);
     }
 
     #[test]
-    fn a_fragment_that_does_not_verify_is_not_kept() {
+    fn discards_fragment_with_invalid_icv() {
         let now = Instant::now();
         let mut sa = rekey_sa(now);
-        let mut octets = fragment(&sa, 3, 1, 2, 100);
-        octets[60] ^= 1;
-        let message = Message::parse(&octets).expect("parses");
+        let mut bytes = fragment(&sa, 3, 1, 2, 100);
+        bytes[60] ^= 1;
+        let message = Message::parse(&bytes).expect("parses");
         assert_eq!(
-            sa.authenticate(now, &message, &octets).err(),
+            sa.authenticate(now, &message, &bytes).err(),
             Some(RekeyError::Integrity)
         );
-        assert_eq!(sa.incomplete.size(), (0, 0));
+        assert_eq!(sa.reassembly.size(), (0, 0));
     }
 }

@@ -13,20 +13,20 @@ use super::RESET_MESSAGE_ID;
 use crate::Secret;
 use crate::crypto::digest::sha256;
 use crate::crypto::signature::Signer;
-use crate::exchange::encrypted::authenticated_octets;
+use crate::exchange::encrypted::authenticated_bytes;
 use crate::exchange::key_download;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
 use crate::keys::wrap::WrapError;
-use crate::wire::payload::Chain;
-use crate::wire::writer::at_most;
+use crate::wire::payload::PayloadChain;
+use crate::wire::writer::check_limit;
 use crate::wire::{
     Authentication, Delete, ExchangeType, Flags, GroupSecurityAssociation, Header, KeyDownload,
     MemberKeyBag, Notify, Payload, PayloadType, RekeySpi, Spi, WrappedKey, WriteError,
 };
 
 /// Maximum message size in bytes: the largest UDP payload over IPv4, minus the non-ESP marker.
-const LONGEST_DATAGRAM: usize = 65_535 - 20 - 8 - 4;
+const MAX_DATAGRAM_LEN: usize = 65_535 - 20 - 8 - 4;
 
 /// The contents of a GSA_REKEY message.
 pub struct RekeyMessage<'a> {
@@ -105,16 +105,16 @@ pub fn build(
         flags: Flags::INITIATOR,
         message_id: message.message_id,
     };
-    let mut chain = Chain::write(&payloads(message, keys, signer)?)?;
+    let mut chain = PayloadChain::write(&build_payloads(message, keys, signer)?)?;
     sign(&header, &mut chain, signer)?;
     let first_iv = match message.message_id {
-        RESET_MESSAGE_ID => synthetic_iv(&chain.octets),
+        RESET_MESSAGE_ID => synthetic_iv(&chain.bytes),
         message_id => u64::from(message_id) << 32,
     };
     let iv = |fragment: u16| (first_iv ^ u64::from(fragment)).to_be_bytes();
     let datagrams = protect::seal(&header, keys.encryption(), iv, &chain, fragment_size)?;
-    let longest = datagrams.iter().map(Vec::len).max().unwrap_or(0);
-    at_most("datagram without fragments", LONGEST_DATAGRAM, longest)?;
+    let max_len = datagrams.iter().map(Vec::len).max().unwrap_or(0);
+    check_limit("datagram without fragments", MAX_DATAGRAM_LEN, max_len)?;
     Ok(datagrams)
 }
 
@@ -126,7 +126,7 @@ fn synthetic_iv(plaintext: &[u8]) -> u64 {
 }
 
 /// Builds the GSA, KD, Delete and Notify payloads, and an AUTH payload with a zeroed signature.
-fn payloads(
+fn build_payloads(
     message: &RekeyMessage<'_>,
     keys: &RekeySaKeys,
     signer: &dyn Signer,
@@ -134,7 +134,7 @@ fn payloads(
     let mut payloads = Vec::new();
     if let Some(gsa) = message.gsa {
         payloads.push(Payload::GroupSecurityAssociation(gsa.clone()));
-        payloads.push(Payload::KeyDownload(key_download(&message.keys, keys)?));
+        payloads.push(Payload::KeyDownload(build_kd_payload(&message.keys, keys)?));
     }
     payloads.extend(message.deletes.iter().cloned().map(Payload::Delete));
     payloads.extend(message.notifies.iter().cloned().map(Payload::Notify));
@@ -145,13 +145,14 @@ fn payloads(
     Ok(payloads)
 }
 
-fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownload, WrapError> {
+fn build_kd_payload(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownload, WrapError> {
     let default_key = keys.key_wrap();
     let rekey = match &update.rekey {
         None => None,
-        Some((spi, NewRekeyKey::Plain(key))) => {
-            Some((*spi, vec![key_download::wrapped(default_key, 0, key)?]))
-        }
+        Some((spi, NewRekeyKey::Plain(key))) => Some((
+            *spi,
+            vec![key_download::wrap_with_default_key(default_key, 0, key)?],
+        )),
         Some((spi, NewRekeyKey::Wrapped(keys))) => Some((*spi, keys.clone())),
     };
     let member = MemberKeyBag {
@@ -159,21 +160,21 @@ fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownloa
         auth_key: update.auth_key.map(<[u8]>::to_vec),
         ..MemberKeyBag::default()
     };
-    key_download::key_download(default_key, rekey, update.data.iter().copied(), member)
+    key_download::build_key_download(default_key, rekey, update.data.iter().copied(), member)
 }
 
 /// Signs `A | P` with the signature field zeroed, then writes the signature into that field
 /// (RFC 9838 §2.4.1.1).
-fn sign(header: &Header, chain: &mut Chain, signer: &dyn Signer) -> Result<(), BuildError> {
+fn sign(header: &Header, chain: &mut PayloadChain, signer: &dyn Signer) -> Result<(), BuildError> {
     let range = chain
         .signature_range()
         .ok()
         .flatten()
         .ok_or(BuildError::Sign)?;
-    let octets = authenticated_octets(header, 0, chain)?;
-    let signature = signer.sign(&octets).map_err(|_| BuildError::Sign)?;
+    let bytes = authenticated_bytes(header, 0, chain)?;
+    let signature = signer.sign(&bytes).map_err(|_| BuildError::Sign)?;
     let field = chain
-        .octets
+        .bytes
         .get_mut(range)
         .filter(|field| field.len() == signature.len())
         .ok_or(BuildError::Sign)?;

@@ -20,24 +20,24 @@
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
-use super::mac_message::{self, Kind, Proven, ProvenError};
+use super::mac_message::{self, MacMessage, MacMessageError, MessageKind};
 
 /// Combined length in bytes of the registration ID, nonce and pseudotime.
 const CONTENT_LENGTH: usize = 24;
 
-const QUESTION: Kind = Kind {
+const QUERY_KIND: MessageKind = MessageKind {
     exchange: ExchangeType::GETVPN_PSEUDOTIME,
     flags: Flags::INITIATOR,
     notify: NotifyType::GETVPN_PSEUDOTIME,
 };
 
-const ANSWER: Kind = Kind {
+const RESPONSE_KIND: MessageKind = MessageKind {
     flags: Flags::RESPONSE,
-    ..QUESTION
+    ..QUERY_KIND
 };
 
 /// Returns the all-zero MAC key used for the unauthenticated "register again" response.
-fn public_key() -> Secret {
+fn null_mac_key() -> Secret {
     Secret::new(vec![0; 32])
 }
 
@@ -53,53 +53,53 @@ pub enum CheckResponse {
 /// A parsed pseudotime query or registration check. Unauthenticated until [`TimeQuery::verify`]
 /// succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct TimeQuery {
     /// The registration ID of the querying member.
     pub registration_id: u64,
     /// The member's pseudotime estimate in milliseconds, or zero if not provided.
     pub estimate_ms: u64,
     nonce: u64,
-    message: Proven<CONTENT_LENGTH>,
+    message: MacMessage<CONTENT_LENGTH>,
 }
 
 /// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, `estimate_ms` is
 /// the member's pseudotime estimate, and `key` is the registration's acknowledgement key.
-pub(super) fn ask(
+pub(super) fn build_query(
     spi: RekeySpi,
     registration_id: u64,
     nonce: u64,
     estimate_ms: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    let content = content(registration_id, nonce, estimate_ms);
-    mac_message::build(QUESTION, spi, 0, &content, key)
+    let content = encode_content(registration_id, nonce, estimate_ms);
+    mac_message::build(QUERY_KIND, spi, 0, &content, key)
 }
 
 /// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id`
 /// on the Rekey SA `spi`.
-pub(super) fn check(
+pub(super) fn build_check(
     spi: RekeySpi,
     next_message_id: u32,
     registration_id: u64,
     nonce: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    let content = content(registration_id, nonce, 0);
-    let marked = next_message_id.saturating_add(1);
-    mac_message::build(QUESTION, spi, marked, &content, key)
+    let content = encode_content(registration_id, nonce, 0);
+    let header_message_id = next_message_id.saturating_add(1);
+    mac_message::build(QUERY_KIND, spi, header_message_id, &content, key)
 }
 
 /// Parses the response to the registration check with `nonce`. Returns `None` for any other
 /// message.
-pub(super) fn read_check_response(
+pub(super) fn parse_check_response(
     message: &[u8],
     registration_id: u64,
     nonce: u64,
     key: &Secret,
 ) -> Option<CheckResponse> {
-    match read_answer(message, registration_id, nonce, key) {
+    match parse_response(message, registration_id, nonce, key) {
         Some(_) => Some(CheckResponse::Registered),
-        None => read_answer(message, registration_id, nonce, &public_key())
+        None => parse_response(message, registration_id, nonce, &null_mac_key())
             .map(|_| CheckResponse::RegisterAgain),
     }
 }
@@ -109,10 +109,10 @@ pub(super) fn read_check_response(
 /// # Errors
 ///
 /// [`MacMessageError`].
-pub fn parse(message: &[u8]) -> Result<Question, ProvenError> {
-    let message = Proven::parse(QUESTION, message)?;
-    let [registration_id, nonce, estimate_ms] = numbers(&message.content);
-    Ok(Question {
+pub fn parse(message: &[u8]) -> Result<TimeQuery, MacMessageError> {
+    let message = MacMessage::parse(QUERY_KIND, message)?;
+    let [registration_id, nonce, estimate_ms] = decode_content(&message.content);
+    Ok(TimeQuery {
         registration_id,
         estimate_ms,
         nonce,
@@ -120,7 +120,7 @@ pub fn parse(message: &[u8]) -> Result<Question, ProvenError> {
     })
 }
 
-impl Question {
+impl TimeQuery {
     /// Returns whether the MAC is valid under `key`, the registration's acknowledgement key.
     #[must_use]
     pub fn verify(&self, key: &Secret) -> bool {
@@ -139,8 +139,8 @@ impl Question {
     /// # Errors
     ///
     /// See [`Self::build_response`].
-    pub fn register_again(&self) -> Result<Vec<u8>, WriteError> {
-        self.answer(0, &public_key())
+    pub fn build_register_again(&self) -> Result<Vec<u8>, WriteError> {
+        self.build_response(0, &null_mac_key())
     }
 
     /// Builds a response that reports `pseudotime_ms`, without the non-ESP marker.
@@ -148,34 +148,34 @@ impl Question {
     /// # Errors
     ///
     /// Never fails in practice. The `Result` comes from the encoder.
-    pub fn answer(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
-        let content = content(self.registration_id, self.nonce, pseudotime_ms);
-        mac_message::build(ANSWER, self.message.spi, 0, &content, key)
+    pub fn build_response(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
+        let content = encode_content(self.registration_id, self.nonce, pseudotime_ms);
+        mac_message::build(RESPONSE_KIND, self.message.spi, 0, &content, key)
     }
 }
 
 /// Returns the pseudotime if `message` is an authentic response to the query with `nonce`.
-pub(super) fn read_answer(
+pub(super) fn parse_response(
     message: &[u8],
     registration_id: u64,
     nonce: u64,
     key: &Secret,
 ) -> Option<u64> {
-    let answer = Proven::parse(ANSWER, message).ok()?;
-    let [registration, repeated, pseudotime_ms] = numbers(&answer.content);
-    let ours = registration == registration_id && repeated == nonce;
-    (ours && answer.verify(key)).then_some(pseudotime_ms)
+    let response = MacMessage::parse(RESPONSE_KIND, message).ok()?;
+    let [registration, echoed_nonce, pseudotime_ms] = decode_content(&response.content);
+    let matches_query = registration == registration_id && echoed_nonce == nonce;
+    (matches_query && response.verify(key)).then_some(pseudotime_ms)
 }
 
-fn content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u8> {
+fn encode_content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u8> {
     let numbers = [registration_id, nonce, pseudotime_ms];
     numbers.map(u64::to_be_bytes).concat()
 }
 
-fn numbers(content: &[u8; CONTENT_LENGTH]) -> [u64; 3] {
+fn decode_content(content: &[u8; CONTENT_LENGTH]) -> [u64; 3] {
     let mut numbers = [0; 3];
-    for (number, octets) in numbers.iter_mut().zip(content.as_chunks::<8>().0) {
-        *number = u64::from_be_bytes(*octets);
+    for (number, bytes) in numbers.iter_mut().zip(content.as_chunks::<8>().0) {
+        *number = u64::from_be_bytes(*bytes);
     }
     numbers
 }
@@ -187,71 +187,68 @@ mod tests {
     const SPI: RekeySpi = RekeySpi([7; 16]);
 
     #[test]
-    fn an_answer_belongs_to_one_question_of_one_member() {
+    fn response_is_bound_to_query_and_member() {
         let (key, other) = (Secret::new(vec![1; 32]), Secret::new(vec![2; 32]));
-        let asked = ask(SPI, 77, 5, 12_000, &key).expect("a message");
-        let question = parse(&asked).expect("a valid query");
+        let request = build_query(SPI, 77, 5, 12_000, &key).expect("a message");
+        let query = parse(&request).expect("a valid query");
+        assert_eq!((query.registration_id, query.estimate_ms), (77, 12_000));
+        assert!(query.verify(&key) && !query.verify(&other));
+        let response = query.build_response(12_345, &key).expect("a message");
+        assert_eq!(response.len(), request.len(), "no amplification");
+        assert_eq!(parse_response(&response, 77, 5, &key), Some(12_345));
         assert_eq!(
-            (question.registration_id, question.estimate_ms),
-            (77, 12_000)
-        );
-        assert!(question.verify(&key) && !question.verify(&other));
-        let answer = question.answer(12_345, &key).expect("a message");
-        assert_eq!(answer.len(), asked.len(), "no amplification");
-        assert_eq!(read_answer(&answer, 77, 5, &key), Some(12_345));
-        assert_eq!(
-            read_answer(&answer, 77, 6, &key),
+            parse_response(&response, 77, 6, &key),
             None,
             "response to an earlier query"
         );
-        assert_eq!(read_answer(&answer, 78, 5, &key), None);
-        assert_eq!(read_answer(&answer, 77, 5, &other), None);
+        assert_eq!(parse_response(&response, 78, 5, &key), None);
+        assert_eq!(parse_response(&response, 77, 5, &other), None);
         assert_eq!(
-            read_answer(&asked, 77, 5, &key),
+            parse_response(&request, 77, 5, &key),
             None,
             "a query is not a response"
         );
-        assert!(parse(&answer).is_err());
+        assert!(parse(&response).is_err());
     }
 
     #[test]
     fn an_unauthenticated_response_can_only_request_a_registration() {
         let key = Secret::new(vec![1; 32]);
-        let request = check(SPI, 0, 77, 5, &key).expect("a message");
-        let question = parse(&request).expect("a valid query");
-        assert_eq!(question.rekey_position(), Some((SPI, 0)));
-        let known = question.answer(9, &key).expect("a message");
-        let unknown = question.register_again().expect("a message");
+        let request = build_check(SPI, 0, 77, 5, &key).expect("a message");
+        let query = parse(&request).expect("a valid query");
+        assert_eq!(query.rekey_position(), Some((SPI, 0)));
+        let known = query.build_response(9, &key).expect("a message");
+        let unknown = query.build_register_again().expect("a message");
         assert_eq!(unknown.len(), request.len(), "no amplification");
-        let read = |message: &[u8], nonce| read_check_response(message, 77, nonce, &key);
+        let read = |message: &[u8], nonce| parse_check_response(message, 77, nonce, &key);
         assert_eq!(read(&known, 5), Some(CheckResponse::Registered));
         assert_eq!(read(&unknown, 5), Some(CheckResponse::RegisterAgain));
         assert_eq!(read(&unknown, 6), None, "the response must echo the nonce");
         assert_eq!(
-            read_answer(&unknown, 77, 5, &key),
+            parse_response(&unknown, 77, 5, &key),
             None,
             "an unauthenticated response must not set the pseudotime"
         );
-        let time = ask(SPI, 77, 5, 0, &key).expect("a message");
+        let time = build_query(SPI, 77, 5, 0, &key).expect("a message");
         assert_eq!(parse(&time).expect("a valid query").rekey_position(), None);
     }
 
     #[test]
-    fn no_flipped_bit_of_question_or_answer_is_believed() {
+    fn rejects_query_or_response_with_flipped_bit() {
         let key = Secret::new(vec![1; 32]);
-        let asked = ask(SPI, 77, 5, 0, &key).expect("a message");
-        let question = parse(&asked).expect("a valid query");
-        let answer = question.answer(9, &key).expect("a message");
+        let request = build_query(SPI, 77, 5, 0, &key).expect("a message");
+        let query = parse(&request).expect("a valid query");
+        let response = query.build_response(9, &key).expect("a message");
         // Skip byte 29, the payload header's reserved bits, which is the only byte that is not
         // checked.
-        for octet in (0..asked.len()).filter(|octet| *octet != 29) {
+        for byte in (0..request.len()).filter(|byte| *byte != 29) {
             for bit in 0..8 {
-                let mut forged = (asked.clone(), answer.clone());
-                forged.0[octet] ^= 1 << bit;
-                forged.1[octet] ^= 1 << bit;
-                let believed = parse(&forged.0).is_ok_and(|question| question.verify(&key));
-                assert!(!believed, "bit {bit} of byte {octet} of the query");
-                assert_eq!(read_answer(&forged.1, 77, 5, &key), None);
+                let mut forged = (request.clone(), response.clone());
+                forged.0[byte] ^= 1 << bit;
+                forged.1[byte] ^= 1 << bit;
+                let accepted = parse(&forged.0).is_ok_and(|query| query.verify(&key));
+                assert!(!accepted, "bit {bit} of byte {byte} of the query");
+                assert_eq!(parse_response(&forged.1, 77, 5, &key), None);
             }
         }
     }

@@ -77,11 +77,11 @@ pub struct Credentials {
 
 /// Registration settings derived from the key server's groups, which can be replaced at runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admission {
+pub struct AdmissionSettings {
     /// The accepted IKE SA proposals. See [`Config::proposals`].
     pub proposals: Vec<IkeProposal>,
     /// The limit on concurrent registrations. See [`Limits::max_registrations`].
-    pub registrations: usize,
+    pub max_registrations: usize,
     /// The table usage at which new peers are rejected. See [`Limits::threshold_percent`].
     pub threshold_percent: u8,
 }
@@ -91,7 +91,7 @@ pub struct Admission {
 pub struct Limits {
     /// Maximum number of concurrent registrations, counted from the first message until the
     /// caller's decision.
-    pub registrations: usize,
+    pub max_registrations: usize,
     /// Percentage of `max_half_open` and `max_ike_sas` at which new peers are rejected.
     pub threshold_percent: u8,
     /// Number of half-open IKE SAs at which all initiators must send a cookie (RFC 7296 §2.6).
@@ -101,54 +101,54 @@ pub struct Limits {
     /// source is an IPv4 address or an IPv6 /64.
     pub cookie_threshold_per_source: usize,
     /// Maximum number of half-open IKE SAs.
-    pub half_open: usize,
+    pub max_half_open: usize,
     /// Maximum number of half-open IKE SAs per source. All pods on a node may share one source
     /// address.
-    pub half_open_per_source: usize,
+    pub max_half_open_per_source: usize,
     /// How long an IKE SA may stay half-open.
     pub half_open_lifetime: Duration,
     /// The cookie secret's rotation interval. The previous secret remains valid for one more
     /// interval.
     pub cookie_secret_lifetime: Duration,
     /// Maximum number of authenticated IKE SAs.
-    pub ike_sas: usize,
+    pub max_ike_sas: usize,
     /// Maximum number of authenticated IKE SAs per identity. Beyond it, a new SA evicts the oldest.
     /// A member uses one IKE SA per group.
-    pub ike_sas_per_peer: usize,
+    pub max_ike_sas_per_peer: usize,
     /// Idle time after which the key server deletes an authenticated IKE SA (RFC 9838 §2.3.3).
-    pub idle_grace: Duration,
+    pub idle_timeout: Duration,
     /// Idle timeout for an IKE SA that a standard IKEv2 peer authenticated with childless IKE_AUTH.
-    pub childless_idle: Duration,
+    pub childless_idle_timeout: Duration,
     /// Time that the caller has to accept or reject a registration before it fails with
     /// REGISTRATION_FAILED.
-    pub decision_time: Duration,
+    pub decision_timeout: Duration,
     /// Maximum number of INVALID_IKE_SPI responses per second.
     pub invalid_ike_spi_per_second: u32,
 }
 
 impl Limits {
     /// Returns `threshold_percent` percent of `capacity`.
-    pub(super) fn share(&self, places: usize) -> usize {
-        places.saturating_mul(usize::from(self.threshold_percent)) / 100
+    pub(super) fn apply_threshold(&self, capacity: usize) -> usize {
+        capacity.saturating_mul(usize::from(self.threshold_percent)) / 100
     }
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            registrations: usize::MAX,
+            max_registrations: usize::MAX,
             threshold_percent: 100,
             cookie_threshold: 64,
             cookie_threshold_per_source: 3,
-            half_open: 4096,
-            half_open_per_source: 256,
+            max_half_open: 4096,
+            max_half_open_per_source: 256,
             half_open_lifetime: Duration::from_secs(30),
             cookie_secret_lifetime: Duration::from_secs(60),
-            ike_sas: 32_768,
-            ike_sas_per_peer: 32,
-            idle_grace: Duration::from_secs(10),
-            childless_idle: Duration::from_secs(300),
-            decision_time: Duration::from_secs(30),
+            max_ike_sas: 32_768,
+            max_ike_sas_per_peer: 32,
+            idle_timeout: Duration::from_secs(10),
+            childless_idle_timeout: Duration::from_secs(300),
+            decision_timeout: Duration::from_secs(30),
             invalid_ike_spi_per_second: 10,
         }
     }

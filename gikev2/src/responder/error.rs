@@ -15,7 +15,7 @@ pub enum RejectReason {
     Malformed(#[source] ParseError),
     /// A required payload is missing, or a forbidden payload is present.
     #[error("missing or unexpected payloads: {0}")]
-    PayloadSet(&'static str),
+    InvalidPayloads(&'static str),
     /// None of the proposals is acceptable.
     #[error("no proposal chosen")]
     NoProposalChosen,
@@ -39,7 +39,7 @@ pub enum RejectReason {
     Authentication(#[source] AuthenticationError),
     /// The caller rejected the registration.
     #[error("registration refused")]
-    Registration(super::Refusal),
+    Registration(super::RegistrationRejection),
 }
 
 impl RejectReason {
@@ -48,7 +48,7 @@ impl RejectReason {
         label {
             Self::MajorVersion => "major_version",
             Self::Malformed(_) => "malformed",
-            Self::PayloadSet(_) => "payload_set",
+            Self::InvalidPayloads(_) => "payload_set",
             Self::NoProposalChosen => "no_proposal_chosen",
             Self::KeyExchange => "key_exchange",
             Self::HalfOpenLimit => "half_open_limit",

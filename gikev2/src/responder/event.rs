@@ -12,7 +12,7 @@ use crate::wire::{
 
 /// Maximum number of nearly exhausted data SAs that one registration can report. No group has this
 /// many SAs in use.
-pub(super) const MOST_USED_TRAFFIC_KEYS: usize = 64;
+pub(super) const MAX_USED_TRAFFIC_KEYS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
 /// IKE SA closes.
@@ -37,7 +37,8 @@ pub struct IkeSaHandle(pub(super) u64);
 #[derive(Debug)]
 pub enum Event {
     /// An authenticated member requests to join a group. Respond with [`super::Responder::accept`]
-    /// or [`super::Responder::reject`]. Until then, retransmissions of the request are ignored.
+    /// or [`super::Responder::report_sa_rejection`]. Until then, retransmissions of the request are
+    /// ignored.
     Registration {
         /// The handle used to accept or reject the request.
         handle: RegistrationHandle,
@@ -122,13 +123,13 @@ pub struct RegistrationRequest {
     /// policy.
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
-    pub acknowledges: bool,
+    pub supports_rekey_acks: bool,
     /// Up to 64 data SAs on which the member is close to the policy's usage limit.
     pub used_traffic_keys: Vec<Spi>,
     /// The key that authenticates this registration's rekey acknowledgements.
     pub acknowledgement_key: Secret,
     /// `true` for GSA_AUTH, `false` for a later GSA_REGISTRATION on the same IKE SA.
-    pub initial: bool,
+    pub is_initial: bool,
 }
 
 impl std::fmt::Debug for RegistrationRequest {
@@ -141,9 +142,9 @@ impl std::fmt::Debug for RegistrationRequest {
             .field("proposal", &self.proposal)
             .field("remote", &self.remote)
             .field("private_extensions", &self.private_extensions)
-            .field("acknowledges", &self.acknowledges)
+            .field("acknowledges", &self.supports_rekey_acks)
             .field("used_traffic_keys", &self.used_traffic_keys)
-            .field("initial", &self.initial)
+            .field("initial", &self.is_initial)
             .finish_non_exhaustive()
     }
 }
@@ -197,7 +198,7 @@ pub enum RekeyKey {
 
 /// An error responding to a registration request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AnswerError {
+pub enum RespondError {
     /// The response has already been sent, or the IKE SA no longer exists.
     #[error("the registration request is no longer pending")]
     Stale,

@@ -10,26 +10,26 @@ use crate::wire::{
     WrappedKey,
 };
 
-use super::hostile_key_server::{Hostile, SPI, data_policy, gsa};
+use super::hostile_key_server::{HostileKeyServer, SPI, data_policy, gsa};
 
 const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
 
-impl Hostile {
+impl HostileKeyServer {
     /// Sends a GSA_INBAND_REKEY with `payloads`, asserts that the response is empty, and returns
     /// the member's event.
-    fn inband(&mut self, payloads: &[Payload]) -> Option<initiator::Event> {
+    fn send_inband_rekey(&mut self, payloads: &[Payload]) -> Option<initiator::Event> {
         let (_, datagrams) = self
             .sa()
-            .request(ExchangeType::GSA_INBAND_REKEY, payloads)
+            .seal_request(ExchangeType::GSA_INBAND_REKEY, payloads)
             .expect("a request");
-        self.said.clear();
+        self.member_messages.clear();
         for datagram in datagrams {
-            self.tell(&datagram);
+            self.send_to_member(&datagram);
         }
-        self.carry();
-        match self.said.as_slice() {
-            [(ExchangeType::GSA_INBAND_REKEY, answer)] => {
-                assert!(answer.notifies.is_empty() && answer.policy.is_none());
+        self.run_until_idle();
+        match self.member_messages.as_slice() {
+            [(ExchangeType::GSA_INBAND_REKEY, response)] => {
+                assert!(response.notifies.is_empty() && response.policy.is_none());
             }
             other => panic!("{} messages", other.len()),
         }
@@ -38,8 +38,8 @@ impl Hostile {
 }
 
 /// Returns a GSA whose first policy is a Rekey SA.
-fn with_rekey_sa() -> GroupSecurityAssociation {
-    let any = TrafficSelector::addresses(AddressRange::ANY_V4);
+fn gsa_with_rekey_sa() -> GroupSecurityAssociation {
+    let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let mut gsa = gsa();
     let rekey = RekeySaPolicy {
         spi: REKEY_SPI,
@@ -66,13 +66,13 @@ fn rekey_policy(gsa: &mut GroupSecurityAssociation) -> &mut RekeySaPolicy {
 }
 
 /// A test case's modification of the policy, keys and additional payloads.
-type Change = fn(&mut GroupSecurityAssociation, &mut KeyDownload, &mut Vec<Payload>);
+type Mutation = fn(&mut GroupSecurityAssociation, &mut KeyDownload, &mut Vec<Payload>);
 
 fn member_bag(bag: MemberKeyBag) -> KeyBag {
     KeyBag::Member(bag)
 }
 
-fn first_key(keys: &mut KeyDownload) -> &mut RekeyKeyBag {
+fn rekey_key_bag(keys: &mut KeyDownload) -> &mut RekeyKeyBag {
     match keys.bags.first_mut() {
         Some(KeyBag::Rekey(bag)) => bag,
         other => panic!("{other:?}"),
@@ -80,26 +80,27 @@ fn first_key(keys: &mut KeyDownload) -> &mut RekeyKeyBag {
 }
 
 #[test]
-fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_there() {
-    const REGISTRATION: &str =
+fn member_rejects_inband_rekey_with_forbidden_content() {
+    const MEMBER_KEY_BAG_ERROR: &str =
         "WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY";
-    const MULTICAST: &str = "multicast rekey attributes are not allowed in GSA_INBAND_REKEY";
-    let cases: [(&str, Change); 13] = [
-        (REGISTRATION, |_, keys, _| {
-            let mut wrap_key = first_key(keys).sa_keys[0].clone();
+    const MULTICAST_ATTRIBUTE_ERROR: &str =
+        "multicast rekey attributes are not allowed in GSA_INBAND_REKEY";
+    let cases: [(&str, Mutation); 13] = [
+        (MEMBER_KEY_BAG_ERROR, |_, keys, _| {
+            let mut wrap_key = rekey_key_bag(keys).sa_keys[0].clone();
             wrap_key.key_id = 7;
             keys.bags.push(member_bag(MemberKeyBag {
                 wrap_keys: vec![wrap_key],
                 ..MemberKeyBag::default()
             }));
         }),
-        (REGISTRATION, |_, keys, _| {
+        (MEMBER_KEY_BAG_ERROR, |_, keys, _| {
             keys.bags.push(member_bag(MemberKeyBag {
                 auth_key: Some(vec![1; 44]),
                 ..MemberKeyBag::default()
             }));
         }),
-        (REGISTRATION, |_, keys, _| {
+        (MEMBER_KEY_BAG_ERROR, |_, keys, _| {
             keys.bags.push(member_bag(MemberKeyBag {
                 sender_ids: vec![9],
                 ..MemberKeyBag::default()
@@ -121,20 +122,20 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
                 rekey_policy(gsa).transforms.push(implicit);
             },
         ),
-        (MULTICAST, |gsa, _, _| {
+        (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| {
             rekey_policy(gsa).initial_message_id = Some(3);
         }),
-        (MULTICAST, |gsa, _, _| {
+        (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| {
             rekey_policy(gsa).next_spis = vec![RekeySpi([9; 16])];
         }),
-        (MULTICAST, |gsa, _, _| {
+        (MULTICAST_ATTRIBUTE_ERROR, |gsa, _, _| {
             data_policy(gsa).next_spis = vec![Spi(0x9999)]
         }),
         (
             "an AUTH payload is not allowed in GSA_INBAND_REKEY",
             |_, _, others| {
-                let proof = Authentication::SharedKey(vec![0; 32]);
-                others.push(Payload::Authentication(proof));
+                let auth = Authentication::SharedKey(vec![0; 32]);
+                others.push(Payload::Authentication(auth));
             },
         ),
         (
@@ -147,13 +148,13 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
         (
             "a registration must have exactly one key for the Rekey SA",
             |_, keys, _| {
-                let again = first_key(keys).sa_keys[0].clone();
-                first_key(keys).sa_keys.push(again);
+                let again = rekey_key_bag(keys).sa_keys[0].clone();
+                rekey_key_bag(keys).sa_keys.push(again);
             },
         ),
         ("the Rekey SA's key cannot be unwrapped", |_, keys, _| {
             // Reference an LKH key as the wrapping key, as a multicast rekey would.
-            first_key(keys).sa_keys[0].kwk_id = 7;
+            rekey_key_bag(keys).sa_keys[0].kwk_id = 7;
         }),
         ("a data SA's key cannot be unwrapped", |_, keys, _| {
             let other = Secret::new(vec![9; 32]);
@@ -162,15 +163,15 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             }
         }),
     ];
-    let mut hostile = Hostile::registered();
-    let message = |hostile: &mut Hostile, change: Change| {
-        let default = hostile.sa().schedule.key_wrap_key().expect("GSK_w");
+    let mut server = HostileKeyServer::with_registered_member();
+    let message = |server: &mut HostileKeyServer, mutate: Mutation| {
+        let default = server.sa().schedule.key_wrap_key().expect("GSK_w");
         let wrapped = |key: &[u8]| WrappedKey {
             key_id: 0,
             kwk_id: 0,
             encrypted: wrap::wrap(&default, key).expect("a wrapped key"),
         };
-        let (mut gsa, mut others) = (with_rekey_sa(), Vec::new());
+        let (mut gsa, mut others) = (gsa_with_rekey_sa(), Vec::new());
         let mut keys = KeyDownload {
             bags: vec![
                 KeyBag::Rekey(RekeyKeyBag {
@@ -186,7 +187,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
                 }),
             ],
         };
-        change(&mut gsa, &mut keys, &mut others);
+        mutate(&mut gsa, &mut keys, &mut others);
         let mut payloads = vec![
             Payload::GroupSecurityAssociation(gsa),
             Payload::KeyDownload(keys),
@@ -194,28 +195,28 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
         payloads.append(&mut others);
         payloads
     };
-    for (expected, change) in cases {
-        let payloads = message(&mut hostile, change);
-        match hostile.inband(&payloads) {
-            Some(initiator::Event::RekeyUnusable(rule)) => assert_eq!(rule, expected),
+    for (expected, mutate) in cases {
+        let payloads = message(&mut server, mutate);
+        match server.send_inband_rekey(&payloads) {
+            Some(initiator::Event::RekeyUnusable(reason)) => assert_eq!(reason, expected),
             other => panic!("{expected}: {other:?}"),
         }
     }
-    let half = message(&mut hostile, |_, _, _| {});
+    let valid = message(&mut server, |_, _, _| {});
     assert!(matches!(
-        hostile.inband(&half[..1]),
+        server.send_inband_rekey(&valid[..1]),
         Some(initiator::Event::RekeyUnusable(
             "the GSA and KD payloads must be sent together"
         ))
     ));
     assert!(matches!(
-        hostile.inband(&[]),
+        server.send_inband_rekey(&[]),
         Some(initiator::Event::RekeyUnusable(
             "the rekey has neither a GSA nor a Delete payload"
         ))
     ));
     // The IKE SA survived the invalid rekeys, and the unmodified message is accepted.
-    match hostile.inband(&half) {
+    match server.send_inband_rekey(&valid) {
         Some(initiator::Event::Rekeyed(rekey)) => {
             assert!(rekey.data == [(SPI, Secret::new(vec![5; 36]))]);
             assert!(rekey.rekey == Some((REKEY_SPI, Secret::new(vec![6; 68]))));

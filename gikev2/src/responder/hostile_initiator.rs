@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use crate::crypto::digest::sha256;
 use crate::crypto::key_exchange::PendingKeyExchange;
-use crate::exchange::authentication::{PreSharedKeys, Proofs, Transcript};
-use crate::exchange::key_schedule::{KeySchedule, Opening, Role};
+use crate::exchange::authentication::{AuthContext, PreSharedKeys, Transcript};
+use crate::exchange::key_schedule::{KeySchedule, Role, SaInitParams};
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{self, IkeProposal, KeyExchangeChoice};
-use crate::exchange::protect::Opened;
+use crate::exchange::protect::OpenOutcome;
 use crate::exchange::reassembly::Reassembly;
-use crate::wire::message::write_clear;
-use crate::wire::payload::Chain;
+use crate::wire::message::write_unencrypted;
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
     Authentication, AuthenticationMethod, Delete, ExchangeType, Flags, Header, Identification,
     IkeSpi, KeyExchange, KeyExchangeMethod, Message, Nonce, Notify, NotifyType, Payload,
@@ -21,11 +21,11 @@ use crate::wire::{
 };
 use crate::{Entropy, Secret};
 
-use super::{Config, Event, Refusal, RejectReason, Responder};
+use super::{Config, Event, RegistrationRejection, RejectReason, Responder};
 
-struct Counter(u64);
+struct CounterEntropy(u64);
 
-impl Entropy for Counter {
+impl Entropy for CounterEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         for chunk in out.chunks_mut(32) {
             self.0 += 1;
@@ -34,9 +34,9 @@ impl Entropy for Counter {
     }
 }
 
-struct One(Secret);
+struct SinglePsk(Secret);
 
-impl PreSharedKeys for One {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, _: &Identification) -> Option<&Secret> {
         Some(&self.0)
     }
@@ -44,26 +44,29 @@ impl PreSharedKeys for One {
 
 const SPI: IkeSpi = IkeSpi([3; 8]);
 
-struct Hostile {
+struct HostileInitiator {
     now: Instant,
     responder: Responder,
     responder_spi: IkeSpi,
     schedule: KeySchedule,
     transcript: Transcript,
-    entropy: Counter,
+    entropy: CounterEntropy,
 }
 
-impl Hostile {
+impl HostileInitiator {
     /// Creates an initiator that has completed a non-hybrid IKE_SA_INIT and is ready to
     /// authenticate.
     fn new() -> Self {
-        let (now, mut entropy) = (Instant::now(), Counter(0));
+        let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
         let mut config = Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
-        config.pre_shared_keys = Some(Box::new(One(Secret::new(vec![7; 32]))));
+        config.pre_shared_keys = Some(Box::new(SinglePsk(Secret::new(vec![7; 32]))));
         let mut responder = Responder::new(config, now, &mut entropy);
         let pending = PendingKeyExchange::new(KeyExchangeMethod::CURVE25519, &mut entropy)
             .expect("a supported method");
-        let proposals = proposal::offer(&[IkeProposal::with(KeyExchangeChoice::X25519)], false);
+        let proposals = proposal::build_offer(
+            &[IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)],
+            false,
+        );
         let payloads = [
             Payload::SecurityAssociation(SecurityAssociation {
                 proposals: proposals.clone(),
@@ -74,7 +77,7 @@ impl Hostile {
             }),
             Payload::Nonce(Nonce(vec![5; 32])),
         ];
-        let request = write_clear(
+        let request = write_unencrypted(
             &header(IkeSpi::ZERO, ExchangeType::IKE_SA_INIT, 0),
             &payloads,
         )
@@ -83,19 +86,22 @@ impl Hostile {
         let response = responder.poll_transmit().expect("a response").payload;
         let message = Message::parse(&response).expect("parses");
         let responder_spi = message.header.responder_spi;
-        let answer = Payloads::sort(message.clear).expect("sorted");
-        let theirs = answer.key_exchange.expect("KE");
-        let shared = pending.finish(&theirs.data).expect("a secret");
-        let chosen = answer.security_association.expect("SA").proposals;
-        let suite = proposal::chosen(&proposals, &chosen).expect("a suite");
-        let opening = Opening {
+        let response_payloads = Payloads::group_by_type(message.unencrypted).expect("sorted");
+        let peer_ke = response_payloads.key_exchange.expect("KE");
+        let shared = pending.finish(&peer_ke.data).expect("a secret");
+        let chosen = response_payloads
+            .security_association
+            .expect("SA")
+            .proposals;
+        let suite = proposal::validate_selection(&proposals, &chosen).expect("a suite");
+        let init_params = SaInitParams {
             initiator_spi: SPI,
             responder_spi,
             initiator_nonce: vec![5; 32],
-            responder_nonce: answer.nonce.expect("nonce").0,
+            responder_nonce: response_payloads.nonce.expect("nonce").0,
         };
         let schedule =
-            KeySchedule::new(Role::Initiator, suite, opening, &shared).expect("supported");
+            KeySchedule::new(Role::Initiator, suite, init_params, &shared).expect("supported");
         let transcript = Transcript { request, response };
         Self {
             now,
@@ -108,7 +114,12 @@ impl Hostile {
     }
 
     /// Sends `chain` in a correctly encrypted request and returns the decrypted response, if any.
-    fn say(&mut self, exchange: ExchangeType, message_id: u32, chain: &Chain) -> Option<Payloads> {
+    fn send_request(
+        &mut self,
+        exchange: ExchangeType,
+        message_id: u32,
+        chain: &PayloadChain,
+    ) -> Option<Payloads> {
         let header = header(self.responder_spi, exchange, message_id);
         let datagrams = self.schedule.seal(&header, chain, None).expect("short");
         for datagram in datagrams {
@@ -121,35 +132,35 @@ impl Hostile {
                 &mut self.entropy,
             );
         }
-        self.answer(exchange, message_id)
+        self.recv_response(exchange, message_id)
     }
 
     /// Returns the key server's decrypted response, if any.
-    fn answer(&mut self, exchange: ExchangeType, message_id: u32) -> Option<Payloads> {
-        let answer = self.responder.poll_transmit()?.payload;
-        let message = Message::parse(&answer).expect("parses");
+    fn recv_response(&mut self, exchange: ExchangeType, message_id: u32) -> Option<Payloads> {
+        let response = self.responder.poll_transmit()?.payload;
+        let message = Message::parse(&response).expect("parses");
         assert_eq!(
             (message.header.message_id, message.header.exchange),
             (message_id, exchange)
         );
-        let Opened::Complete(chain, _) =
+        let OpenOutcome::Complete(chain, _) =
             self.schedule
                 .open(self.now, &message, &mut Reassembly::default())
         else {
             panic!("failed to decrypt the response");
         };
-        Some(Payloads::sort(chain.parse().expect("parses")).expect("sorted"))
+        Some(Payloads::group_by_type(chain.parse().expect("parses")).expect("sorted"))
     }
 
-    fn gsa_auth(&self, message_id: u32) -> Vec<Payload> {
+    fn gsa_auth_payloads(&self, message_id: u32) -> Vec<Payload> {
         let identity = Identification::fqdn("m-1.member.getvpn");
-        let proofs = Proofs {
+        let auth_context = AuthContext {
             schedule: &self.schedule,
             transcript: &self.transcript,
             message_id,
         };
         let key = Secret::new(vec![7; 32]);
-        let authentication = proofs.prove_shared_key(Role::Initiator, &identity, &key);
+        let authentication = auth_context.create_shared_key_auth(Role::Initiator, &identity, &key);
         vec![
             Payload::IdentificationInitiator(identity),
             Payload::Authentication(authentication),
@@ -157,14 +168,14 @@ impl Hostile {
         ]
     }
 
-    fn asked(&mut self) -> bool {
+    fn poll_registration_event(&mut self) -> bool {
         matches!(
             self.responder.poll_event(),
             Some(Event::Registration { .. })
         )
     }
 
-    fn rejected(&mut self) -> RejectReason {
+    fn expect_rejection(&mut self) -> RejectReason {
         match self.responder.poll_event() {
             Some(Event::Rejected { reason, .. }) => reason,
             other => panic!("{other:?}"),
@@ -191,37 +202,41 @@ fn header(responder_spi: IkeSpi, exchange: ExchangeType, message_id: u32) -> Hea
     }
 }
 
-fn chain(payloads: &[Payload]) -> Chain {
-    Chain::write(payloads).expect("a chain")
+fn chain(payloads: &[Payload]) -> PayloadChain {
+    PayloadChain::write(payloads).expect("a chain")
 }
 
-fn raw(first: u8, octets: &[u8]) -> Chain {
-    Chain {
+fn raw_chain(first: u8, bytes: &[u8]) -> PayloadChain {
+    PayloadChain {
         first: PayloadType(first),
-        octets: zeroize::Zeroizing::new(octets.to_vec()),
+        bytes: zeroize::Zeroizing::new(bytes.to_vec()),
     }
 }
 
 #[test]
-fn exchanges_out_of_order_are_dropped_although_they_verify() {
-    let mut hostile = Hostile::new();
+fn drops_authentic_exchanges_in_wrong_state() {
+    let mut hostile = HostileInitiator::new();
     let group = Payload::GroupIdentification(Identification::group(1234));
     let delete = Payload::Delete(Delete::IkeSa);
     for exchange in [34, 36, 37, 40, 41, 42, 43, 44, 99, 240] {
         let message = chain(&[group.clone(), delete.clone()]);
         assert!(
-            hostile.say(ExchangeType(exchange), 1, &message).is_none(),
+            hostile
+                .send_request(ExchangeType(exchange), 1, &message)
+                .is_none(),
             "exchange {exchange}"
         );
     }
     assert!(hostile.responder.poll_event().is_none());
     // The dropped requests changed no state, so GSA_AUTH with the same Message ID is accepted.
-    let message = chain(&hostile.gsa_auth(1));
+    let message = chain(&hostile.gsa_auth_payloads(1));
     assert!(
-        hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none(),
+        hostile
+            .send_request(ExchangeType::GSA_AUTH, 1, &message)
+            .is_none(),
         "no response before the caller's decision"
     );
-    assert!(hostile.asked());
+    assert!(hostile.poll_registration_event());
     // Further requests are dropped while the registration awaits the caller's decision.
     let leave = chain(&[
         group,
@@ -229,20 +244,20 @@ fn exchanges_out_of_order_are_dropped_although_they_verify() {
     ]);
     assert!(
         hostile
-            .say(ExchangeType::GSA_REGISTRATION, 2, &leave)
+            .send_request(ExchangeType::GSA_REGISTRATION, 2, &leave)
             .is_none()
     );
     assert!(hostile.responder.poll_event().is_none());
 }
 
 #[test]
-fn message_ids_that_skip_ahead_are_dropped_although_they_verify() {
-    let mut hostile = Hostile::new();
+fn drops_authentic_requests_that_skip_message_ids() {
+    let mut hostile = HostileInitiator::new();
     for message_id in [2, 3, 1000, u32::MAX] {
-        let message = chain(&hostile.gsa_auth(message_id));
+        let message = chain(&hostile.gsa_auth_payloads(message_id));
         assert!(
             hostile
-                .say(ExchangeType::GSA_AUTH, message_id, &message)
+                .send_request(ExchangeType::GSA_AUTH, message_id, &message)
                 .is_none()
         );
     }
@@ -250,34 +265,41 @@ fn message_ids_that_skip_ahead_are_dropped_although_they_verify() {
 }
 
 #[test]
-fn an_unknown_critical_payload_inside_is_named_and_ends_an_unproven_ike_sa() {
-    let mut hostile = Hostile::new();
-    let answer = hostile
-        .say(ExchangeType::GSA_AUTH, 1, &raw(200, &[0, 0x80, 0, 4]))
+fn unknown_critical_payload_is_reported_and_closes_half_open_sa() {
+    let mut hostile = HostileInitiator::new();
+    let response = hostile
+        .send_request(ExchangeType::GSA_AUTH, 1, &raw_chain(200, &[0, 0x80, 0, 4]))
         .expect("a response");
-    let notify = answer
+    let notify = response
         .notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
         .expect("the reason");
     assert_eq!(notify.data, [200]);
-    assert!(matches!(hostile.rejected(), RejectReason::Malformed(_)));
-    let message = chain(&hostile.gsa_auth(2));
-    assert!(hostile.say(ExchangeType::GSA_AUTH, 2, &message).is_none());
+    assert!(matches!(
+        hostile.expect_rejection(),
+        RejectReason::Malformed(_)
+    ));
+    let message = chain(&hostile.gsa_auth_payloads(2));
+    assert!(
+        hostile
+            .send_request(ExchangeType::GSA_AUTH, 2, &message)
+            .is_none()
+    );
     assert!(hostile.responder.poll_event().is_none());
 }
 
 #[test]
-fn bad_syntax_inside_is_told_and_ends_the_ike_sa() {
+fn invalid_syntax_is_reported_and_closes_ike_sa() {
     let doubled = |payloads: &[Payload]| chain(&[payloads, &payloads[..1]].concat());
-    let sample = Hostile::new().gsa_auth(1);
+    let sample = HostileInitiator::new().gsa_auth_payloads(1);
     let truncated = {
         let whole = chain(&sample);
-        raw(whole.first.0, &whole.octets[..whole.octets.len() - 3])
+        raw_chain(whole.first.0, &whole.bytes[..whole.bytes.len() - 3])
     };
-    let oversized = raw(
+    let oversized = raw_chain(
         PayloadType::IDENTIFICATION_INITIATOR.0,
         &[0, 0, 0xff, 0xff, 2, 0, 0, 0],
     );
-    let nested = raw(PayloadType::ENCRYPTED.0, &[0; 60]);
+    let nested = raw_chain(PayloadType::ENCRYPTED.0, &[0; 60]);
     let no_identity = chain(&sample[1..]);
     let no_group = chain(&sample[..2]);
     for message in [
@@ -288,15 +310,19 @@ fn bad_syntax_inside_is_told_and_ends_the_ike_sa() {
         no_identity,
         no_group,
     ] {
-        let mut hostile = Hostile::new();
-        let answer = hostile
-            .say(ExchangeType::GSA_AUTH, 1, &message)
+        let mut hostile = HostileInitiator::new();
+        let response = hostile
+            .send_request(ExchangeType::GSA_AUTH, 1, &message)
             .expect("a response");
-        assert!(answer.has_notify(NotifyType::INVALID_SYNTAX));
-        assert!(answer.responder.is_none() && answer.authentication.is_none());
-        hostile.rejected();
-        let again = chain(&hostile.gsa_auth(2));
-        assert!(hostile.say(ExchangeType::GSA_AUTH, 2, &again).is_none());
+        assert!(response.has_notify(NotifyType::INVALID_SYNTAX));
+        assert!(response.responder.is_none() && response.authentication.is_none());
+        hostile.expect_rejection();
+        let again = chain(&hostile.gsa_auth_payloads(2));
+        assert!(
+            hostile
+                .send_request(ExchangeType::GSA_AUTH, 2, &again)
+                .is_none()
+        );
         hostile
             .responder
             .handle_timeout(hostile.now + Duration::from_secs(40), &mut hostile.entropy);
@@ -305,28 +331,33 @@ fn bad_syntax_inside_is_told_and_ends_the_ike_sa() {
 }
 
 #[test]
-fn a_proof_covers_the_reserved_octets_of_the_identity_as_they_were_sent() {
-    for (proven, accepted) in [([1, 2, 3], true), ([0; 3], false)] {
-        let mut hostile = Hostile::new();
-        let mut payloads = hostile.gsa_auth(1);
-        let proofs = Proofs {
+fn auth_covers_reserved_id_bytes_as_sent() {
+    for (signed_reserved, accepted) in [([1, 2, 3], true), ([0; 3], false)] {
+        let mut hostile = HostileInitiator::new();
+        let mut payloads = hostile.gsa_auth_payloads(1);
+        let auth_context = AuthContext {
             schedule: &hostile.schedule,
             transcript: &hostile.transcript,
             message_id: 1,
         };
-        let identity = Identification::fqdn("m-1.member.getvpn").body_with(proven);
-        let mic = proofs.mic(Role::Initiator, &identity, &Secret::new(vec![7; 32]));
+        let identity =
+            Identification::fqdn("m-1.member.getvpn").body_with_reserved(signed_reserved);
+        let mic = auth_context.compute_mic(Role::Initiator, &identity, &Secret::new(vec![7; 32]));
         payloads[1] = Payload::Authentication(Authentication::SharedKey(mic.as_bytes().to_vec()));
         let mut sent = chain(&payloads);
-        sent.octets[5..8].copy_from_slice(&[1, 2, 3]);
-        hostile.say(ExchangeType::GSA_AUTH, 1, &sent);
-        assert_eq!(hostile.asked(), accepted, "{proven:?}");
+        sent.bytes[5..8].copy_from_slice(&[1, 2, 3]);
+        hostile.send_request(ExchangeType::GSA_AUTH, 1, &sent);
+        assert_eq!(
+            hostile.poll_registration_event(),
+            accepted,
+            "{signed_reserved:?}"
+        );
     }
 }
 
 #[test]
-fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
-    let sample = Hostile::new().gsa_auth(1);
+fn missing_null_and_unsupported_auth_fail_identically() {
+    let sample = HostileInitiator::new().gsa_auth_payloads(1);
     let null = Authentication::Other {
         method: AuthenticationMethod::NULL,
         data: vec![0; 32],
@@ -346,8 +377,8 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
     };
     let wrong = Authentication::SharedKey(vec![0; 32]);
     let empty = Authentication::SharedKey(Vec::new());
-    let mut answers = Vec::new();
-    for proof in [
+    let mut responses = Vec::new();
+    for auth in [
         None,
         Some(null),
         Some(rsa),
@@ -358,118 +389,129 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
         Some(wrong),
         Some(empty),
     ] {
-        let mut hostile = Hostile::new();
+        let mut hostile = HostileInitiator::new();
         let mut payloads = vec![sample[0].clone(), sample[2].clone()];
-        payloads.extend(proof.map(Payload::Authentication));
-        let answer = hostile
-            .say(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
+        payloads.extend(auth.map(Payload::Authentication));
+        let response = hostile
+            .send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
             .expect("a response");
         assert!(matches!(
-            hostile.rejected(),
+            hostile.expect_rejection(),
             RejectReason::Authentication(_)
         ));
         assert!(
             hostile.responder.poll_event().is_none(),
             "no registration event after failed authentication"
         );
-        assert!(answer.responder.is_none() && answer.certificates.is_empty());
-        answers.push(answer.notifies);
+        assert!(response.responder.is_none() && response.certificates.is_empty());
+        responses.push(response.notifies);
     }
     let failed = vec![Notify::empty(NotifyType::AUTHENTICATION_FAILED)];
-    assert!(answers.iter().all(|answer| *answer == failed));
+    assert!(responses.iter().all(|response| *response == failed));
 }
 
 #[test]
-fn a_proof_of_another_ike_sa_does_not_count() {
-    let (mut hostile, other) = (Hostile::new(), {
-        let mut other = Hostile::new();
+fn rejects_auth_from_another_ike_sa() {
+    let (mut hostile, other) = (HostileInitiator::new(), {
+        let mut other = HostileInitiator::new();
         other.transcript.request.push(0);
         other
     });
-    let message = chain(&other.gsa_auth(1));
-    let answer = hostile
-        .say(ExchangeType::GSA_AUTH, 1, &message)
+    let message = chain(&other.gsa_auth_payloads(1));
+    let response = hostile
+        .send_request(ExchangeType::GSA_AUTH, 1, &message)
         .expect("a response");
-    assert!(answer.has_notify(NotifyType::AUTHENTICATION_FAILED));
+    assert!(response.has_notify(NotifyType::AUTHENTICATION_FAILED));
 }
 
 #[test]
-fn a_refusal_carries_neither_policy_nor_keys() {
-    for refusal in [
-        Refusal::InvalidGroupId,
-        Refusal::AuthorizationFailed,
-        Refusal::RegistrationFailed,
-        Refusal::NoProposalChosen,
+fn rejection_carries_no_policy_or_keys() {
+    for rejection in [
+        RegistrationRejection::InvalidGroupId,
+        RegistrationRejection::AuthorizationFailed,
+        RegistrationRejection::RegistrationFailed,
+        RegistrationRejection::NoProposalChosen,
     ] {
-        let mut hostile = Hostile::new();
-        let message = chain(&hostile.gsa_auth(1));
-        assert!(hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none());
+        let mut hostile = HostileInitiator::new();
+        let message = chain(&hostile.gsa_auth_payloads(1));
+        assert!(
+            hostile
+                .send_request(ExchangeType::GSA_AUTH, 1, &message)
+                .is_none()
+        );
         let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
             panic!("expected a registration event");
         };
         hostile
             .responder
-            .refuse(hostile.now, handle, refusal, &mut hostile.entropy)
+            .reject(hostile.now, handle, rejection, &mut hostile.entropy)
             .expect("an open request");
-        let answer = hostile
-            .answer(ExchangeType::GSA_AUTH, 1)
+        let response = hostile
+            .recv_response(ExchangeType::GSA_AUTH, 1)
             .expect("a rejection response");
-        assert!(answer.authentication.is_some());
-        assert!(answer.has_notify(refusal.notify_type()));
-        assert!(answer.policy.is_none() && answer.key_download.is_none());
+        assert!(response.authentication.is_some());
+        assert!(response.has_notify(rejection.notify_type()));
+        assert!(response.policy.is_none() && response.key_download.is_none());
     }
 }
 
 #[test]
-fn no_child_sa_comes_of_a_create_child_sa() {
-    let mut hostile = Hostile::new();
-    let message = chain(&hostile.gsa_auth(1));
-    assert!(hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none());
+fn rejects_create_child_sa() {
+    let mut hostile = HostileInitiator::new();
+    let message = chain(&hostile.gsa_auth_payloads(1));
+    assert!(
+        hostile
+            .send_request(ExchangeType::GSA_AUTH, 1, &message)
+            .is_none()
+    );
     let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
         panic!("expected a registration event");
     };
-    let (now, refusal) = (hostile.now, Refusal::RegistrationFailed);
-    let refused = hostile
+    let (now, rejection) = (hostile.now, RegistrationRejection::RegistrationFailed);
+    let result = hostile
         .responder
-        .refuse(now, handle, refusal, &mut hostile.entropy);
-    assert_eq!(refused, Ok(()));
+        .reject(now, handle, rejection, &mut hostile.entropy);
+    assert_eq!(result, Ok(()));
     hostile
-        .answer(ExchangeType::GSA_AUTH, 1)
+        .recv_response(ExchangeType::GSA_AUTH, 1)
         .expect("a rejection response");
-    let wanted = chain(&[
+    let request = chain(&[
         Payload::SecurityAssociation(SecurityAssociation {
-            proposals: proposal::offer(&[IkeProposal::with(KeyExchangeChoice::X25519)], false),
+            proposals: proposal::build_offer(
+                &[IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)],
+                false,
+            ),
         }),
         Payload::Nonce(Nonce(vec![6; 32])),
     ]);
     for message_id in [2, 3] {
-        let answer = hostile
-            .say(ExchangeType::CREATE_CHILD_SA, message_id, &wanted)
+        let response = hostile
+            .send_request(ExchangeType::CREATE_CHILD_SA, message_id, &request)
             .expect("a response");
         assert_eq!(
-            answer.notifies,
+            response.notifies,
             [Notify::empty(NotifyType::NO_ADDITIONAL_SAS)]
         );
-        assert!(answer.security_association.is_none() && answer.nonce.is_none());
-        assert!(answer.key_exchange.is_none() && !answer.traffic_selectors);
+        assert!(response.security_association.is_none() && response.nonce.is_none());
+        assert!(response.key_exchange.is_none() && !response.has_traffic_selectors);
     }
     assert_eq!(hostile.responder.ike_sa_counts(), (1, 0));
 }
 
 #[test]
-fn a_group_may_be_named_by_an_address_a_domain_or_a_mail_address() {
+fn accepts_ip_fqdn_and_email_group_ids() {
     for group in [
         Identification::address([239, 1, 2, 3].into()),
         Identification::address([0xff0e, 0, 0, 0, 0, 0, 0, 1].into()),
         Identification::fqdn("voice.example.org"),
-        Identification::mail("voice@example.org"),
+        Identification::email("voice@example.org"),
     ] {
-        let mut hostile = Hostile::new();
-        let mut payloads = hostile.gsa_auth(1);
+        let mut hostile = HostileInitiator::new();
+        let mut payloads = hostile.gsa_auth_payloads(1);
         payloads[2] = Payload::GroupIdentification(group.clone());
         assert!(
             hostile
-                .say(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
+                .send_request(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
                 .is_none()
         );
         match hostile.responder.poll_event() {

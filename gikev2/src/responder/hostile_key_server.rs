@@ -8,9 +8,9 @@ use crate::exchange::authentication::{Credentials, PreSharedKeys};
 use crate::exchange::identity::IdentityPattern;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::proposal::{IkeProposal, KeyExchangeChoice};
-use crate::exchange::protect::Opened;
+use crate::exchange::protect::OpenOutcome;
 use crate::exchange::reassembly::Reassembly;
-use crate::initiator::{self, Initiator, Purpose, RegistrationParameters};
+use crate::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
 use crate::wire::private::PrivateUse;
 use crate::wire::{
     AddressRange, Attribute, DataSaPolicy, EncryptionId, ExchangeType, GroupSecurityAssociation,
@@ -24,9 +24,9 @@ use super::{Config, Event, Grant, GrantKeys, RegistrationHandle, Responder};
 
 pub(super) const SPI: Spi = Spi(0x1234);
 
-struct Counter(u64);
+struct CounterEntropy(u64);
 
-impl Entropy for Counter {
+impl Entropy for CounterEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         for chunk in out.chunks_mut(32) {
             self.0 += 1;
@@ -35,22 +35,22 @@ impl Entropy for Counter {
     }
 }
 
-struct One(Secret);
+struct SinglePsk(Secret);
 
-impl PreSharedKeys for One {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, _: &Identification) -> Option<&Secret> {
         Some(&self.0)
     }
 }
 
 /// A test-controlled key server connected to one member.
-pub(super) struct Hostile {
+pub(super) struct HostileKeyServer {
     pub(super) now: Instant,
     responder: Responder,
     pub(super) member: Initiator,
-    entropy: Counter,
+    entropy: CounterEntropy,
     /// The member's decrypted messages, with their exchange types.
-    pub(super) said: Vec<(ExchangeType, Payloads)>,
+    pub(super) member_messages: Vec<(ExchangeType, Payloads)>,
 }
 
 fn local() -> SocketAddr {
@@ -61,27 +61,27 @@ fn remote() -> SocketAddr {
     SocketAddr::from(([10, 1, 0, 2], 848))
 }
 
-impl Hostile {
-    fn new(change: impl FnOnce(&mut Config)) -> Self {
-        let (now, mut entropy) = (Instant::now(), Counter(0));
+impl HostileKeyServer {
+    fn new(configure: impl FnOnce(&mut Config)) -> Self {
+        let (now, mut entropy) = (Instant::now(), CounterEntropy(0));
         let key = || Secret::new(vec![7; 32]);
         let mut config = Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
-        config.pre_shared_keys = Some(Box::new(One(key())));
-        change(&mut config);
+        config.pre_shared_keys = Some(Box::new(SinglePsk(key())));
+        configure(&mut config);
         let responder = Responder::new(config, now, &mut entropy);
         let mut config = initiator::Config::new(
             Identification::fqdn("m-1.member.getvpn"),
             Credentials::PreSharedKey(key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
-            Purpose::Registration(RegistrationParameters {
+            IkeSaPurpose::Registration(RegistrationParameters {
                 group: Identification::group(1234),
                 capabilities: Vec::new(),
                 sender_ids: Some(1),
-                acknowledges: true,
+                supports_rekey_acks: true,
                 used_traffic_keys: Vec::new(),
             }),
         );
-        config.proposals = vec![IkeProposal::with(KeyExchangeChoice::X25519)];
+        config.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)];
         config.third_party_capabilities = vec![Proposal::new(1, ProtocolId::ESP, Vec::new())];
         let member = Initiator::new(config, remote(), local(), now, &mut entropy);
         Self {
@@ -89,7 +89,7 @@ impl Hostile {
             responder,
             member,
             entropy,
-            said: Vec::new(),
+            member_messages: Vec::new(),
         }
     }
 
@@ -102,12 +102,12 @@ impl Hostile {
     }
 
     /// Delivers datagrams in both directions until neither side has any to send.
-    pub(super) fn carry(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         loop {
             let mut quiet = true;
             while let Some(sent) = self.member.poll_transmit() {
                 quiet = false;
-                self.listen(&sent.payload);
+                self.record_member_message(&sent.payload);
                 self.responder.handle_datagram(
                     self.now,
                     0,
@@ -119,7 +119,7 @@ impl Hostile {
             }
             while let Some(sent) = self.responder.poll_transmit() {
                 quiet = false;
-                self.tell(&sent.payload);
+                self.send_to_member(&sent.payload);
             }
             if quiet {
                 return;
@@ -127,13 +127,13 @@ impl Hostile {
         }
     }
 
-    pub(super) fn tell(&mut self, datagram: &[u8]) {
+    pub(super) fn send_to_member(&mut self, datagram: &[u8]) {
         self.member
             .handle_datagram(self.now, 0, remote(), local(), datagram, &mut self.entropy);
     }
 
     /// Decrypts and records a datagram sent by the member.
-    fn listen(&mut self, datagram: &[u8]) {
+    fn record_member_message(&mut self, datagram: &[u8]) {
         let message = Message::parse(datagram).expect("parses");
         if message.protected.is_none() {
             return;
@@ -143,15 +143,16 @@ impl Hostile {
             .sa()
             .schedule
             .open(now, &message, &mut Reassembly::default());
-        let Opened::Complete(chain, _) = opened else {
+        let OpenOutcome::Complete(chain, _) = opened else {
             panic!("failed to decrypt the member's message");
         };
-        let payloads = Payloads::sort(chain.parse().expect("parses")).expect("sorted");
-        self.said.push((message.header.exchange, payloads));
+        let payloads = Payloads::group_by_type(chain.parse().expect("parses")).expect("sorted");
+        self.member_messages
+            .push((message.header.exchange, payloads));
     }
 
-    fn asked(&mut self) -> RegistrationHandle {
-        self.carry();
+    fn expect_registration(&mut self) -> RegistrationHandle {
+        self.run_until_idle();
         match self.responder.poll_event() {
             Some(Event::Registration { handle, .. }) => handle,
             other => panic!("{other:?}"),
@@ -162,17 +163,17 @@ impl Hostile {
         self.responder
             .accept(self.now, handle, grant, &mut self.entropy)
             .expect("an open request");
-        self.carry();
+        self.run_until_idle();
         self.member.poll_event()
     }
 
     /// Creates a key server whose member is registered with a group that has one data SA.
-    pub(super) fn registered() -> Self {
-        let mut hostile = Self::new(|_| {});
-        let handle = hostile.asked();
-        let event = hostile.accept(handle, grant());
+    pub(super) fn with_registered_member() -> Self {
+        let mut server = Self::new(|_| {});
+        let handle = server.expect_registration();
+        let event = server.accept(handle, grant());
         assert!(matches!(event, Some(initiator::Event::Registered(_))));
-        hostile
+        server
     }
 }
 
@@ -188,7 +189,7 @@ fn grant() -> Grant {
 }
 
 pub(super) fn gsa() -> GroupSecurityAssociation {
-    let any = TrafficSelector::addresses(AddressRange::ANY_V4);
+    let any = TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
         Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -209,60 +210,63 @@ pub(super) fn data_policy(gsa: &mut GroupSecurityAssociation) -> &mut DataSaPoli
 }
 
 #[test]
-fn a_member_joins_no_group_in_transport_mode_and_says_so() {
+fn member_rejects_transport_mode_and_notifies_key_server() {
     for transport in [true, false] {
-        let mut hostile = Hostile::new(|_| {});
-        let handle = hostile.asked();
-        if let super::ike_sa::State::Deciding(deciding) = &mut hostile.sa().state
+        let mut server = HostileKeyServer::new(|_| {});
+        let handle = server.expect_registration();
+        if let super::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state
             && transport
         {
             let notify = Notify::empty(NotifyType::USE_TRANSPORT_MODE);
-            deciding.proof.push(Payload::Notify(notify));
+            pending.auth_payloads.push(Payload::Notify(notify));
         }
-        hostile.said.clear();
-        let event = hostile.accept(handle, grant());
+        server.member_messages.clear();
+        let event = server.accept(handle, grant());
         if !transport {
             // Without USE_TRANSPORT_MODE, the SAs default to tunnel mode.
             assert!(matches!(event, Some(initiator::Event::Registered(_))));
-            assert!(hostile.said.is_empty());
+            assert!(server.member_messages.is_empty());
             continue;
         }
         match event {
-            Some(initiator::Event::Unusable(rule)) => assert_eq!(
-                rule,
+            Some(initiator::Event::RegistrationUnusable(reason)) => assert_eq!(
+                reason,
                 "the data SAs are in transport mode, and only tunnel mode is supported"
             ),
             other => panic!("{other:?}"),
         }
-        let (exchange, said) = hostile.said.last().expect("a request to leave the group");
+        let (exchange, request) = server
+            .member_messages
+            .last()
+            .expect("a request to leave the group");
         assert_eq!(*exchange, ExchangeType::GSA_REGISTRATION);
-        assert_eq!(said.group, Some(Identification::group(1234)));
-        assert!(said.has_notify(NotifyType::NO_PROPOSAL_CHOSEN));
+        assert_eq!(request.group, Some(Identification::group(1234)));
+        assert!(request.has_notify(NotifyType::NO_PROPOSAL_CHOSEN));
     }
 }
 
 #[test]
-fn third_party_key_servers_are_told_capabilities_of_their_own() {
-    for ours in [true, false] {
-        let mut hostile = Hostile::new(|config| config.private_extensions = ours);
-        hostile.asked();
-        let (_, request) = hostile.said.last().expect("GSA_AUTH");
-        assert_eq!(request.security_association.is_none(), ours);
+fn sends_third_party_capabilities_to_third_party_key_server() {
+    for is_getvpn in [true, false] {
+        let mut server = HostileKeyServer::new(|config| config.private_extensions = is_getvpn);
+        server.expect_registration();
+        let (_, request) = server.member_messages.last().expect("GSA_AUTH");
+        assert_eq!(request.security_association.is_none(), is_getvpn);
     }
 }
 
 #[test]
-fn keys_of_a_group_without_a_rekey_sa_may_live_until_they_are_deleted() {
+fn lifetime_is_optional_without_rekey_sa() {
     for lifetime in [None, Some(0)] {
-        let mut hostile = Hostile::new(|_| {});
-        let handle = hostile.asked();
+        let mut server = HostileKeyServer::new(|_| {});
+        let handle = server.expect_registration();
         let mut grant = grant();
         data_policy(&mut grant.gsa).lifetime_seconds = lifetime;
-        match hostile.accept(handle, grant) {
+        match server.accept(handle, grant) {
             Some(initiator::Event::Registered(registration)) if lifetime.is_none() => {
                 assert_eq!(registration.data.len(), 1);
             }
-            Some(initiator::Event::Unusable("a data SA has no lifetime"))
+            Some(initiator::Event::RegistrationUnusable("a data SA has no lifetime"))
                 if lifetime == Some(0) => {}
             other => panic!("{lifetime:?}: {other:?}"),
         }
@@ -271,7 +275,7 @@ fn keys_of_a_group_without_a_rekey_sa_may_live_until_they_are_deleted() {
 
 /// Returns a GSA with getvpn private attributes, plus attributes that reuse getvpn type numbers in
 /// a different format.
-fn with_private_values() -> GroupSecurityAssociation {
+fn gsa_with_private_attributes() -> GroupSecurityAssociation {
     let mut gsa = gsa();
     let policy = data_policy(&mut gsa);
     policy.activation_delay_ms = Some(5);
@@ -296,39 +300,39 @@ fn with_private_values() -> GroupSecurityAssociation {
 }
 
 #[test]
-fn to_a_key_server_without_the_vendor_id_nothing_private_is_said_and_nothing_is_taken_from_it() {
-    let mut hostile = Hostile::new(|config| config.private_extensions = false);
-    let handle = hostile.asked();
-    let (exchange, request) = hostile.said.last().expect("GSA_AUTH");
+fn private_extensions_are_disabled_without_vendor_id() {
+    let mut server = HostileKeyServer::new(|config| config.private_extensions = false);
+    let handle = server.expect_registration();
+    let (exchange, request) = server.member_messages.last().expect("GSA_AUTH");
     assert_eq!(*exchange, ExchangeType::GSA_AUTH);
     assert!(request.notifies.iter().all(|it| it.notify_type.0 < 40960));
     assert!(request.has_notify(NotifyType::GROUP_SENDER));
     // Simulate a third-party key server that uses the same private-use numbers for other purposes
     // and sends them to every member.
-    hostile.sa().peer.ours = true;
-    if let super::ike_sa::State::Deciding(deciding) = &mut hostile.sa().state {
-        deciding.acknowledges = true;
+    server.sa().peer.is_getvpn = true;
+    if let super::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state {
+        pending.supports_rekey_acks = true;
     }
     let grant = Grant {
-        gsa: with_private_values(),
+        gsa: gsa_with_private_attributes(),
         ..grant()
     };
-    let registration = match hostile.accept(handle, grant) {
+    let registration = match server.accept(handle, grant) {
         Some(initiator::Event::Registered(registration)) => registration,
         other => panic!("{other:?}"),
     };
     assert_eq!(registration.registration_id, None);
-    assert_eq!(registration.private, PrivateUse::Foreign);
-    let mut taken = registration.gsa.clone();
+    assert_eq!(registration.private, PrivateUse::ThirdParty);
+    let mut received = registration.gsa.clone();
     assert!(
-        !data_policy(&mut taken).unknown.is_empty(),
+        !data_policy(&mut received).unknown.is_empty(),
         "the private attributes should be received as unknown"
     );
-    let stripped = taken.without_private_attributes();
+    let stripped = received.without_private_attributes();
     assert_eq!(stripped.policies, gsa().policies);
     assert_eq!(stripped.group_wide, Some(GroupWidePolicy::default()));
-    let mut taken = registration.gsa;
-    let policy = data_policy(&mut taken);
+    let mut received = registration.gsa;
+    let policy = data_policy(&mut received);
     assert_eq!(
         (policy.activation_delay_ms, policy.association),
         (None, None)
@@ -337,7 +341,7 @@ fn to_a_key_server_without_the_vendor_id_nothing_private_is_said_and_nothing_is_
         (policy.pseudotime_window_ms, policy.lifetime_kilobytes),
         (None, None)
     );
-    let group_wide = taken.group_wide.expect("a GW policy");
+    let group_wide = received.group_wide.expect("a GW policy");
     assert_eq!(
         (group_wide.pseudotime_ms, group_wide.policy_revision),
         (None, None)

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crate::crypto::certificate::PeerCertificate;
 use crate::crypto::digest::sha256;
 use crate::exchange::authentication::Transcript;
-use crate::exchange::datagram::Arrival;
+use crate::exchange::datagram::ReplyPath;
 use crate::exchange::key_schedule::{KeySchedule, Role};
 use crate::exchange::message_id::{ReceiveWindow, SendCounter};
-use crate::exchange::protect::{self, SMALLEST_FRAGMENT_SIZE};
+use crate::exchange::protect::{self, MIN_FRAGMENT_SIZE};
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::Asked;
-use crate::wire::payload::Chain;
+use crate::exchange::retransmit::PendingExchange;
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
     ExchangeType, Flags, GroupSecurityAssociation, HashAlgorithmId, Header, Identification, IkeSpi,
     KeyExchangeMethod, Message, Payload, PayloadType, WriteError,
@@ -27,23 +27,23 @@ pub(super) enum State {
     /// The keys are established. Waiting for the peer to authenticate.
     Authentication,
     /// The peer is authenticated. Waiting for the caller to accept or reject its registration.
-    Deciding(Box<Deciding>),
+    AwaitingDecision(Box<PendingRegistration>),
     /// Authenticated and idle.
     Established,
     /// A Delete request was sent to the peer.
     Closing,
     /// The IKE SA is closed, and only responds to retransmissions of the last request.
-    Over,
+    Closed,
 }
 
 /// A registration that is waiting for the caller's decision.
-pub(super) struct Deciding {
+pub(super) struct PendingRegistration {
     /// The header of the GSA_AUTH or GSA_REGISTRATION request.
     pub(super) request: Header,
     /// The IDr, CERT and AUTH payloads that start a GSA_AUTH response.
-    pub(super) proof: Vec<Payload>,
+    pub(super) auth_payloads: Vec<Payload>,
     /// Whether the member acknowledges rekeys, and so needs the registration ID in the response.
-    pub(super) acknowledges: bool,
+    pub(super) supports_rekey_acks: bool,
 }
 
 impl State {
@@ -62,7 +62,7 @@ impl State {
                 _ => false,
             },
             Self::Closing => exchange == ExchangeType::INFORMATIONAL,
-            Self::Deciding(_) | Self::Over => false,
+            Self::AwaitingDecision(_) | Self::Closed => false,
         }
     }
 
@@ -72,29 +72,29 @@ impl State {
     }
 
     /// Returns whether the peer's registration is still in progress.
-    pub(super) fn is_under_way(&self) -> bool {
-        self.is_half_open() || matches!(self, Self::Deciding(_))
+    pub(super) fn is_registering(&self) -> bool {
+        self.is_half_open() || matches!(self, Self::AwaitingDecision(_))
     }
 }
 
 /// The peer's capabilities and NAT status, learned in IKE_SA_INIT.
-pub(super) struct Peer {
+pub(super) struct PeerInfo {
     /// Whether the peer supports IKE fragmentation.
     pub(super) fragmentation: bool,
     /// Whether the peer supports the getvpn private extensions.
-    pub(super) ours: bool,
+    pub(super) is_getvpn: bool,
     /// The signature hash algorithms that the peer supports.
     pub(super) hashes: Vec<HashAlgorithmId>,
     /// Whether the peer is behind a NAT.
     pub(super) behind_nat: bool,
     /// Whether either endpoint is behind a NAT.
-    pub(super) nat: bool,
+    pub(super) nat_detected: bool,
 }
 
-impl Peer {
+impl PeerInfo {
     /// Builds the GSA payload for this peer, omitting private attributes for third-party peers.
-    pub(super) fn policy(&self, gsa: GroupSecurityAssociation) -> Payload {
-        Payload::GroupSecurityAssociation(if self.ours {
+    pub(super) fn gsa_payload(&self, gsa: GroupSecurityAssociation) -> Payload {
+        Payload::GroupSecurityAssociation(if self.is_getvpn {
             gsa
         } else {
             gsa.without_private_attributes()
@@ -103,37 +103,37 @@ impl Peer {
 }
 
 /// The last response sent, cached for retransmitted requests.
-struct Answered {
+struct CachedResponse {
     message_id: u32,
     datagrams: Vec<Vec<u8>>,
     /// The same response in minimum-size fragments, or empty if it is already small enough.
-    small: Vec<Vec<u8>>,
+    small_fragments: Vec<Vec<u8>>,
     /// The time of the last retransmission.
-    repeated: Option<Instant>,
+    retransmitted_at: Option<Instant>,
 }
 
-impl Answered {
+impl CachedResponse {
     /// Returns the datagrams to retransmit, using the small fragments if the originals exceed
     /// `size` bytes. Returns an empty list when rate-limited.
-    fn repeat(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
+    fn retransmit(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
-            .repeated
-            .is_some_and(|last| now < last + REPETITION_PAUSE)
+            .retransmitted_at
+            .is_some_and(|last| now < last + MIN_RETRANSMIT_INTERVAL)
         {
             return Vec::new();
         }
-        self.repeated = Some(now);
+        self.retransmitted_at = Some(now);
         let fits = self.datagrams.iter().all(|datagram| datagram.len() <= size);
-        if fits || self.small.is_empty() {
+        if fits || self.small_fragments.is_empty() {
             self.datagrams.clone()
         } else {
-            self.small.clone()
+            self.small_fragments.clone()
         }
     }
 }
 
 /// Minimum interval between retransmissions of a response.
-const REPETITION_PAUSE: Duration = Duration::from_millis(100);
+const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An IKE SA on the key server.
 pub(super) struct IkeSa {
@@ -142,8 +142,8 @@ pub(super) struct IkeSa {
     pub(super) responder_spi: IkeSpi,
     /// The source address of the IKE_SA_INIT request, used for the per-source half-open limit.
     pub(super) source: SocketAddr,
-    pub(super) arrival: Arrival,
-    pub(super) peer: Peer,
+    pub(super) reply_path: ReplyPath,
+    pub(super) peer: PeerInfo,
     pub(super) schedule: KeySchedule,
     /// The IKE_SA_INIT messages, cleared after authentication.
     pub(super) transcript: Transcript,
@@ -152,20 +152,20 @@ pub(super) struct IkeSa {
     pub(super) certificate: Option<PeerCertificate>,
     pub(super) window: ReceiveWindow,
     pub(super) reassembly: Reassembly,
-    pub(super) own_requests: SendCounter,
+    pub(super) request_ids: SendCounter,
     /// The key server's in-flight request, if any.
-    pub(super) asked: Option<Asked>,
+    pub(super) pending_exchange: Option<PendingExchange>,
     /// Whether to delete the IKE SA once the in-flight request completes.
-    pub(super) close_when_answered: bool,
+    pub(super) close_after_response: bool,
     /// The time at which the current state times out.
     pub(super) deadline: Instant,
     /// The time until which the caller requested that the SA stay open, even if idle.
-    kept_until: Option<Instant>,
+    keep_open_until: Option<Instant>,
     /// The deadline currently registered in the responder's timer queue.
     pub(super) timer: Option<Instant>,
     pub(super) fragment_size: usize,
     last_request: Option<(u32, [u8; 32])>,
-    answered: Option<Answered>,
+    cached_response: Option<CachedResponse>,
 }
 
 impl IkeSa {
@@ -174,25 +174,25 @@ impl IkeSa {
         now: Instant,
         config: &Config,
         serial: u64,
-        arrival: Arrival,
-        peer: Peer,
+        reply_path: ReplyPath,
+        peer: PeerInfo,
         schedule: KeySchedule,
         transcript: Transcript,
     ) -> Self {
-        let additional = schedule.suite().additional;
+        let additional = schedule.suite().additional_method;
         let last_request = Some((0, sha256(&[&transcript.request])));
-        let answered = Some(Answered {
+        let cached_response = Some(CachedResponse {
             message_id: 0,
             datagrams: vec![transcript.response.clone()],
-            small: Vec::new(),
-            repeated: None,
+            small_fragments: Vec::new(),
+            retransmitted_at: None,
         });
         Self {
             serial,
-            initiator_spi: schedule.opening().initiator_spi,
-            responder_spi: schedule.opening().responder_spi,
-            source: arrival.remote,
-            arrival,
+            initiator_spi: schedule.init_params().initiator_spi,
+            responder_spi: schedule.init_params().responder_spi,
+            source: reply_path.remote,
+            reply_path,
             peer,
             schedule,
             transcript,
@@ -201,41 +201,43 @@ impl IkeSa {
             certificate: None,
             window: ReceiveWindow::starting_at(1),
             reassembly: Reassembly::default(),
-            own_requests: SendCounter::default(),
-            asked: None,
-            close_when_answered: false,
+            request_ids: SendCounter::default(),
+            pending_exchange: None,
+            close_after_response: false,
             deadline: now + config.limits.half_open_lifetime,
-            kept_until: None,
+            keep_open_until: None,
             timer: None,
             fragment_size: config.fragment_size,
             last_request,
-            answered,
+            cached_response,
         }
     }
 
     /// Sets the idle timeout to `deadline`, or to `keep_open_until` if that is later.
-    pub(super) fn idle_until(&mut self, end: Instant) {
-        self.deadline = self.kept_until.map_or(end, |kept| kept.max(end));
+    pub(super) fn set_idle_deadline(&mut self, deadline: Instant) {
+        self.deadline = self
+            .keep_open_until
+            .map_or(deadline, |kept| kept.max(deadline));
     }
 
     /// Keeps the SA open until at least `deadline`, even if later exchanges reset the idle timeout.
-    pub(super) fn keep_until(&mut self, end: Instant) {
-        self.kept_until = self.kept_until.max(Some(end));
-        self.deadline = self.deadline.max(end);
+    pub(super) fn keep_until(&mut self, deadline: Instant) {
+        self.keep_open_until = self.keep_open_until.max(Some(deadline));
+        self.deadline = self.deadline.max(deadline);
     }
 
     /// Records the hash of an unfragmented request or first fragment, to recognize retransmissions.
-    pub(super) fn remember_request(&mut self, message: &Message<'_>, datagram: &[u8]) {
-        if protect::asks_for_answer(message) {
+    pub(super) fn record_request(&mut self, message: &Message<'_>, datagram: &[u8]) {
+        if protect::is_unfragmented_or_first_fragment(message) {
             self.last_request = Some((message.header.message_id, sha256(&[datagram])));
         }
-        self.fit(message, datagram);
+        self.update_fragment_size(message, datagram);
     }
 
     /// Lowers the response fragment size to that of an authentic request, because the peer may know
     /// that the path drops larger packets.
-    fn fit(&mut self, message: &Message<'_>, datagram: &[u8]) {
-        if let Some(size) = protect::size_asked_for(message, datagram) {
+    fn update_fragment_size(&mut self, message: &Message<'_>, datagram: &[u8]) {
+        if let Some(size) = protect::requested_fragment_size(message, datagram) {
             self.fragment_size = self.fragment_size.min(size);
         }
     }
@@ -247,7 +249,7 @@ impl IkeSa {
     /// To prevent amplification, retransmissions are rate-limited and only sent to the original IP
     /// address. This also applies behind a NAT. Otherwise a peer could claim a NAT and have a
     /// response for an authorized address resent to an unauthorized address.
-    pub(super) fn repeated_answer(
+    pub(super) fn retransmit_response(
         &mut self,
         now: Instant,
         remote: SocketAddr,
@@ -255,17 +257,17 @@ impl IkeSa {
         datagram: &[u8],
     ) -> Vec<Vec<u8>> {
         let message_id = message.header.message_id;
-        let known = self.last_request == Some((message_id, sha256(&[datagram])));
-        let credible = protect::asks_for_answer(message)
-            && remote.ip() == self.arrival.remote.ip()
-            && (known || self.schedule.verifies(message));
-        if !credible {
+        let is_identical = self.last_request == Some((message_id, sha256(&[datagram])));
+        let is_retransmission = protect::is_unfragmented_or_first_fragment(message)
+            && remote.ip() == self.reply_path.remote.ip()
+            && (is_identical || self.schedule.has_valid_icv(message));
+        if !is_retransmission {
             return Vec::new();
         }
-        self.fit(message, datagram);
-        match &mut self.answered {
-            Some(answered) if answered.message_id == message_id => {
-                answered.repeat(now, self.fragment_size)
+        self.update_fragment_size(message, datagram);
+        match &mut self.cached_response {
+            Some(cached_response) if cached_response.message_id == message_id => {
+                cached_response.retransmit(now, self.fragment_size)
             }
             _ => Vec::new(),
         }
@@ -273,16 +275,16 @@ impl IkeSa {
 
     /// Returns the cached IKE_SA_INIT response if `datagram` retransmits that request and no later
     /// request has arrived. The list is empty when rate-limited.
-    pub(super) fn repeated_opening(
+    pub(super) fn retransmit_sa_init_response(
         &mut self,
         now: Instant,
         datagram: &[u8],
     ) -> Option<Vec<Vec<u8>>> {
-        let repeats = self.last_request == Some((0, sha256(&[datagram])));
-        let answered = self.answered.as_mut();
-        answered
-            .filter(|answered| repeats && answered.message_id == 0)
-            .map(|answered| answered.repeat(now, self.fragment_size))
+        let is_retransmission = self.last_request == Some((0, sha256(&[datagram])));
+        let cached_response = self.cached_response.as_mut();
+        cached_response
+            .filter(|cached_response| is_retransmission && cached_response.message_id == 0)
+            .map(|cached_response| cached_response.retransmit(now, self.fragment_size))
     }
 
     fn header(&self, exchange: ExchangeType, response: bool, message_id: u32) -> Header {
@@ -298,44 +300,46 @@ impl IkeSa {
 
     /// Encrypts and caches the response to `request`. Returns its datagrams without the non-ESP
     /// marker.
-    pub(super) fn answer(
+    pub(super) fn seal_response(
         &mut self,
         request: &Header,
         payloads: &[Payload],
     ) -> Result<Vec<Vec<u8>>, WriteError> {
         let (exchange, message_id) = (request.exchange, request.message_id);
-        let chain = Chain::write(payloads)?;
+        let chain = PayloadChain::write(payloads)?;
         let header = self.header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
-            self.schedule.fold(Role::Responder, &header, 0, &chain)?;
+            self.schedule
+                .update_int_auth(Role::Responder, &header, 0, &chain)?;
         }
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
-        let is_short = |datagram: &Vec<u8>| datagram.len() <= SMALLEST_FRAGMENT_SIZE;
-        let small = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
+        let is_short = |datagram: &Vec<u8>| datagram.len() <= MIN_FRAGMENT_SIZE;
+        let small_fragments = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
             // Encrypt the small fragments now, because the keys may change and the plaintext is not
             // kept.
-            self.schedule.seal_small(&header, &chain, &datagrams)
+            self.schedule
+                .seal_small_fragments(&header, &chain, &datagrams)
         } else {
             Vec::new()
         };
-        self.answered = Some(Answered {
+        self.cached_response = Some(CachedResponse {
             message_id,
             datagrams: datagrams.clone(),
-            small,
-            repeated: None,
+            small_fragments,
+            retransmitted_at: None,
         });
         Ok(datagrams)
     }
 
     /// Encrypts a request to the peer and returns its Message ID and datagrams.
-    pub(super) fn request(
+    pub(super) fn seal_request(
         &mut self,
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Option<(u32, Vec<Vec<u8>>)> {
-        let message_id = self.own_requests.take()?;
-        let chain = Chain::write(payloads).ok()?;
+        let message_id = self.request_ids.allocate()?;
+        let chain = PayloadChain::write(payloads).ok()?;
         let header = self.header(exchange, false, message_id);
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size).ok()?;
@@ -345,17 +349,17 @@ impl IkeSa {
     /// Updates the reply path from a new, authenticated request. A port change, such as the switch
     /// to 4500, is always accepted. An address change is only accepted if a NAT was detected
     /// (RFC 7296 §2.23).
-    pub(super) fn follow(&mut self, arrival: Arrival) {
-        if arrival.remote.ip() == self.arrival.remote.ip() || self.peer.nat {
-            self.arrival = arrival;
+    pub(super) fn update_reply_path(&mut self, reply_path: ReplyPath) {
+        if reply_path.remote.ip() == self.reply_path.remote.ip() || self.peer.nat_detected {
+            self.reply_path = reply_path;
         }
     }
 
     /// Returns the earliest of the state, retransmission and reassembly deadlines.
     pub(super) fn next_timeout(&self) -> Instant {
         let mut next = self.deadline;
-        if let Some(asked) = &self.asked {
-            next = next.min(asked.outstanding.deadline());
+        if let Some(pending) = &self.pending_exchange {
+            next = next.min(pending.outstanding.deadline());
         }
         if let Some(deadline) = self.reassembly.deadline() {
             next = next.min(deadline);

@@ -6,14 +6,14 @@ use std::time::Instant;
 use crate::Entropy;
 use crate::Secret;
 use crate::exchange::key_download;
-use crate::exchange::policy::{self, Carrier};
+use crate::exchange::policy::{self, GsaExchange};
 use crate::keys::wrap::WrapError;
 use crate::wire::{
     Delete, ExchangeType, GroupSecurityAssociation, MemberKeyBag, Payload, RekeySpi, Spi,
 };
 
 use super::ike_sa::{IkeSa, State};
-use super::{Fate, IkeSaHandle, Responder, Turn};
+use super::{ExchangeContext, IkeSaHandle, Responder, SaDisposition};
 
 /// The contents of an in-band rekey for one member.
 pub enum InbandRekey {
@@ -65,29 +65,29 @@ impl Responder {
         entropy: &mut dyn Entropy,
     ) -> Result<(), InbandError> {
         let mut sa = self.sas.remove(&ike_sa.0).ok_or(InbandError::Unavailable)?;
-        let outcome = self.send_inband(&mut Turn { now, entropy }, &mut sa, rekey);
-        self.settle(sa, Fate::Keep);
+        let outcome = self.send_inband(&mut ExchangeContext { now, entropy }, &mut sa, rekey);
+        self.apply_disposition(sa, SaDisposition::Keep);
         outcome
     }
 
     fn send_inband(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
         rekey: &InbandRekey,
     ) -> Result<(), InbandError> {
-        let able = matches!(sa.state, State::Established) && sa.schedule.suite().key_wrap;
-        if !able || sa.asked.is_some() {
+        let can_rekey = matches!(sa.state, State::Established) && sa.schedule.suite().key_wrap;
+        if !can_rekey || sa.pending_exchange.is_some() {
             return Err(InbandError::Unavailable);
         }
-        let payloads = payloads(sa, rekey)?;
-        self.ask(turn, sa, ExchangeType::GSA_INBAND_REKEY, &payloads)
+        let payloads = build_payloads(sa, rekey)?;
+        self.send_request(cx, sa, ExchangeType::GSA_INBAND_REKEY, &payloads)
             .ok_or(InbandError::Encoding)
     }
 }
 
 /// Builds the GSA and KD payloads, or the Delete payloads. Fails if a member would reject them.
-fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError> {
+fn build_payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {
             return Err(InbandError::Content("nothing to delete"));
@@ -97,7 +97,7 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
         }
         InbandRekey::Keys { gsa, rekey, data } => (gsa, rekey, data),
     };
-    policy::check(gsa, &[], Carrier::InbandRekey).map_err(InbandError::Content)?;
+    policy::validate_gsa(gsa, &[], GsaExchange::InbandRekey).map_err(InbandError::Content)?;
     let default_key = sa
         .schedule
         .key_wrap_key()
@@ -106,8 +106,9 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
     let rekey = match (gsa.rekey(), rekey) {
         (None, None) => None,
         (Some(policy), Some((spi, key))) if policy.spi == *spi => {
-            key_download::rekey_keys(policy, key).map_err(InbandError::Content)?;
-            let sa_key = key_download::wrapped(&default_key, 0, key).map_err(encoding)?;
+            key_download::split_rekey_sa_keys(policy, key).map_err(InbandError::Content)?;
+            let sa_key =
+                key_download::wrap_with_default_key(&default_key, 0, key).map_err(encoding)?;
             Some((*spi, vec![sa_key]))
         }
         _ => {
@@ -117,9 +118,9 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
         }
     };
     let data = data.iter().map(|(spi, key)| (*spi, key));
-    let keys = key_download::key_download(&default_key, rekey, data, MemberKeyBag::default())
+    let keys = key_download::build_key_download(&default_key, rekey, data, MemberKeyBag::default())
         .map_err(encoding)?;
-    key_download::data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
-    let policy = sa.peer.policy(gsa.clone());
+    key_download::unwrap_data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
+    let policy = sa.peer.gsa_payload(gsa.clone());
     Ok(vec![policy, Payload::KeyDownload(keys)])
 }

@@ -4,26 +4,26 @@ use crate::exchange::payloads::Payloads;
 use crate::wire::{Delete, Header, NotifyType};
 
 use super::ike_sa::{IkeSa, State};
-use super::{Arrival, Fate, Responder, Turn};
+use super::{ExchangeContext, ReplyPath, Responder, SaDisposition};
 
 impl Responder {
     pub(super) fn handle_informational(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         request: &Payloads,
-    ) -> Fate {
-        let over = request.deletes.contains(&Delete::IkeSa)
+    ) -> SaDisposition {
+        let should_close = request.deletes.contains(&Delete::IkeSa)
             // The peer rejected the key server's AUTH payload.
             || request.has_notify(NotifyType::AUTHENTICATION_FAILED);
-        let fate = self.answer(sa, arrival, header, &[]);
-        if over {
-            self.end(turn, sa);
+        let disposition = self.send_response(sa, reply_path, header, &[]);
+        if should_close {
+            self.mark_closed(cx, sa);
         } else if matches!(sa.state, State::Established) {
-            sa.deadline = sa.deadline.max(turn.now + self.config.limits.idle_grace);
+            sa.deadline = sa.deadline.max(cx.now + self.config.limits.idle_timeout);
         }
-        fate
+        disposition
     }
 }

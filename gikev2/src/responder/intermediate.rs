@@ -5,37 +5,37 @@ use crate::exchange::payloads::Payloads;
 use crate::wire::{Header, KeyExchange, Payload};
 
 use super::ike_sa::{IkeSa, State};
-use super::{Arrival, Fate, RejectReason, Responder, Turn};
+use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 
 impl Responder {
     /// Responds to the additional key exchange. The response uses the old keys, and all later
     /// messages use the updated keys.
     pub(super) fn handle_intermediate(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         request: &Payloads,
-    ) -> Fate {
+    ) -> SaDisposition {
         let State::KeyExchange(method) = sa.state else {
-            return Fate::Keep;
+            return SaDisposition::Keep;
         };
-        let theirs = request
+        let peer_ke = request
             .key_exchange
             .as_ref()
-            .filter(|theirs| theirs.method == method);
-        let responded =
-            theirs.map(|theirs| key_exchange::respond(method, &theirs.data, turn.entropy));
-        let Some(Ok((data, shared))) = responded else {
-            return self.refuse_request(turn, sa, arrival, header, RejectReason::KeyExchange);
+            .filter(|peer_ke| peer_ke.method == method);
+        let result =
+            peer_ke.map(|peer_ke| key_exchange::respond(method, &peer_ke.data, cx.entropy));
+        let Some(Ok((data, shared))) = result else {
+            return self.reject_request(cx, sa, reply_path, header, RejectReason::KeyExchange);
         };
         let payload = Payload::KeyExchange(KeyExchange { method, data });
-        let fate = self.answer(sa, arrival, header, &[payload]);
-        if sa.schedule.mix(&shared).is_err() {
-            return Fate::Remove;
+        let disposition = self.send_response(sa, reply_path, header, &[payload]);
+        if sa.schedule.update_keys(&shared).is_err() {
+            return SaDisposition::Remove;
         }
         sa.state = State::Authentication;
-        fate
+        disposition
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The responder performs key exchanges and authenticates members. The caller decides whether a
 //! member may join and which keys it gets, by handling [`Event::Registration`] with
-//! [`Responder::accept`] or [`Responder::reject`]. No response is sent before that call, so the
-//! caller can commit its state first.
+//! [`Responder::accept`] or [`Responder::report_sa_rejection`]. No response is sent before that
+//! call, so the caller can commit its state first.
 
 mod authentication;
 mod config;
@@ -29,29 +29,29 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-pub use crate::exchange::delivery::Refusal;
-pub use config::{Admission, Config, Credentials, Limits};
+pub use crate::exchange::delivery::RegistrationRejection;
+pub use config::{AdmissionSettings, Config, Credentials, Limits};
 pub use error::RejectReason;
 pub use event::{
-    AnswerError, Event, Grant, GrantKeys, IkeSaHandle, RegistrationHandle, RegistrationRequest,
-    RekeyKey, RekeyKeyGrant,
+    Event, Grant, GrantKeys, IkeSaHandle, RegistrationHandle, RegistrationRequest, RekeyKey,
+    RekeyKeyGrant, RespondError,
 };
 
 pub use inband::{InbandError, InbandRekey};
 
-use crate::exchange::Turn;
-use crate::exchange::cookie::CookieJar;
-use crate::exchange::datagram::Arrival;
+use crate::exchange::ExchangeContext;
+use crate::exchange::cookie::CookieGenerator;
+use crate::exchange::datagram::ReplyPath;
 use crate::wire::header::{HEADER_LENGTH, VERSION};
 use crate::wire::{ExchangeType, Header, Identification, IkeSpi, Notify, NotifyType};
 use crate::{Entropy, Secret, Transmit};
 
-use half_open::HalfOpen;
+use half_open::HalfOpenTable;
 use ike_sa::{IkeSa, State};
-use peers::Peers;
+use peers::PeerSaTable;
 
 /// Length in bytes of the dummy pre-shared key used for unknown members.
-const DECOY_LENGTH: usize = 32;
+const DUMMY_PSK_LENGTH: usize = 32;
 
 /// The IKE responder of a key server, which holds all of its IKE SAs.
 pub struct Responder {
@@ -61,31 +61,31 @@ pub struct Responder {
     sas: BTreeMap<u64, IkeSa>,
     by_spi: BTreeMap<IkeSpi, u64>,
     /// Half-open IKE SAs, indexed by the source address and SPIi of their IKE_SA_INIT request.
-    by_opening: BTreeMap<(SocketAddr, IkeSpi), u64>,
-    half_open: HalfOpen,
-    peers: Peers,
+    by_sa_init: BTreeMap<(SocketAddr, IkeSpi), u64>,
+    half_open: HalfOpenTable,
+    peers: PeerSaTable,
     /// IKE SAs whose registration is still in progress.
-    under_way: BTreeSet<u64>,
+    in_progress: BTreeSet<u64>,
     timers: BTreeSet<(Instant, u64)>,
     next_serial: u64,
-    cookies: CookieJar,
+    cookies: CookieGenerator,
     /// The key used to verify AUTH for unknown members, so that timing does not reveal which
     /// identities exist.
-    decoy: Secret,
-    stray_answers: StrayAnswers,
+    dummy_psk: Secret,
+    error_rate_limiter: ErrorRateLimiter,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
 /// A rate limiter for error responses to messages that belong to no known IKE SA.
-struct StrayAnswers {
-    second: Instant,
-    given: u32,
+struct ErrorRateLimiter {
+    window_start: Instant,
+    sent: u32,
 }
 
 /// Whether to keep or remove an IKE SA after processing a message or timeout.
 #[derive(PartialEq, Eq)]
-enum Fate {
+enum SaDisposition {
     Keep,
     Remove,
 }
@@ -93,23 +93,23 @@ enum Fate {
 impl Responder {
     /// Creates a responder with no IKE SAs. `entropy` is used to generate the first cookie secret.
     pub fn new(config: Config, now: Instant, entropy: &mut dyn Entropy) -> Self {
-        let cookies = CookieJar::new(now, config.limits.cookie_secret_lifetime, entropy);
+        let cookies = CookieGenerator::new(now, config.limits.cookie_secret_lifetime, entropy);
         Self {
             config,
             unix_time: 0,
             sas: BTreeMap::new(),
             by_spi: BTreeMap::new(),
-            by_opening: BTreeMap::new(),
-            half_open: HalfOpen::default(),
-            peers: Peers::default(),
-            under_way: BTreeSet::new(),
+            by_sa_init: BTreeMap::new(),
+            half_open: HalfOpenTable::default(),
+            peers: PeerSaTable::default(),
+            in_progress: BTreeSet::new(),
             timers: BTreeSet::new(),
             next_serial: 1,
             cookies,
-            decoy: Secret::random(DECOY_LENGTH, entropy),
-            stray_answers: StrayAnswers {
-                second: now,
-                given: 0,
+            dummy_psk: Secret::random(DUMMY_PSK_LENGTH, entropy),
+            error_rate_limiter: ErrorRateLimiter {
+                window_start: now,
+                sent: 0,
             },
             transmits: VecDeque::new(),
             events: VecDeque::new(),
@@ -123,14 +123,14 @@ impl Responder {
     }
 
     /// Replaces the accepted proposals and the concurrency limits for new registrations.
-    pub fn set_admission(&mut self, admission: Admission) {
-        let Admission {
+    pub fn set_admission(&mut self, admission: AdmissionSettings) {
+        let AdmissionSettings {
             proposals,
-            registrations,
+            max_registrations: registrations,
             threshold_percent,
         } = admission;
         self.config.proposals = proposals;
-        self.config.limits.registrations = registrations;
+        self.config.limits.max_registrations = registrations;
         self.config.limits.threshold_percent = threshold_percent;
     }
 
@@ -145,14 +145,14 @@ impl Responder {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some((arrival, message)) = Arrival::of(local, remote, datagram) else {
+        let Some((reply_path, message)) = ReplyPath::from_datagram(local, remote, datagram) else {
             return;
         };
         self.unix_time = unix_time;
-        let mut turn = Turn { now, entropy };
+        let mut cx = ExchangeContext { now, entropy };
         let header = match Header::parse(message) {
             Ok(header) => header,
-            Err(_) => return self.handle_foreign_version(now, arrival, message),
+            Err(_) => return self.handle_unsupported_version(now, reply_path, message),
         };
         // The peer is always the original initiator.
         if !header.flags.is_initiator() {
@@ -160,7 +160,7 @@ impl Responder {
         }
         if header.responder_spi.is_zero() {
             if header.exchange == ExchangeType::IKE_SA_INIT && !header.flags.is_response() {
-                self.handle_opening(&mut turn, arrival, &header, message);
+                self.handle_sa_init(&mut cx, reply_path, &header, message);
             }
             return;
         }
@@ -170,10 +170,10 @@ impl Responder {
         let serial = known.map(|sa| sa.serial);
         match serial.and_then(|serial| self.sas.remove(&serial)) {
             Some(mut sa) => {
-                let fate = self.handle_protected(&mut turn, &mut sa, arrival, message);
-                self.settle(sa, fate);
+                let disposition = self.handle_protected(&mut cx, &mut sa, reply_path, message);
+                self.apply_disposition(sa, disposition);
             }
-            None => self.handle_stray(now, arrival, &header),
+            None => self.handle_unknown_spi(now, reply_path, &header),
         }
     }
 
@@ -186,8 +186,9 @@ impl Responder {
             self.timers.pop_first();
             if let Some(mut sa) = self.sas.remove(&serial) {
                 sa.timer = None;
-                let fate = self.handle_ike_sa_timeout(&mut Turn { now, entropy }, &mut sa);
-                self.settle(sa, fate);
+                let disposition =
+                    self.handle_ike_sa_timeout(&mut ExchangeContext { now, entropy }, &mut sa);
+                self.apply_disposition(sa, disposition);
             }
         }
     }
@@ -196,8 +197,8 @@ impl Responder {
     /// or the request times out.
     pub fn delete_ike_sa(&mut self, now: Instant, ike_sa: IkeSaHandle, entropy: &mut dyn Entropy) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
-            let fate = self.close(&mut Turn { now, entropy }, &mut sa);
-            self.settle(sa, fate);
+            let disposition = self.close(&mut ExchangeContext { now, entropy }, &mut sa);
+            self.apply_disposition(sa, disposition);
         }
     }
 
@@ -208,7 +209,7 @@ impl Responder {
             if matches!(sa.state, State::Established) {
                 sa.keep_until(until);
             }
-            self.put(sa);
+            self.insert_sa(sa);
         }
     }
 
@@ -232,13 +233,15 @@ impl Responder {
         (self.sas.len(), self.half_open.total())
     }
 
-    fn transmit(&mut self, arrival: Arrival, messages: Vec<Vec<u8>>) {
-        let answers = messages.into_iter().map(|message| arrival.answer(message));
-        self.transmits.extend(answers);
+    fn transmit(&mut self, reply_path: ReplyPath, messages: Vec<Vec<u8>>) {
+        let responses = messages
+            .into_iter()
+            .map(|message| reply_path.reply(message));
+        self.transmits.extend(responses);
     }
 
     /// Emits an `Event::Rejected`.
-    fn report(
+    fn report_rejection(
         &mut self,
         remote: SocketAddr,
         identity: Option<Identification>,
@@ -252,22 +255,22 @@ impl Responder {
     }
 
     /// Reinserts or destroys an IKE SA that was taken out of the table for processing.
-    fn settle(&mut self, sa: IkeSa, fate: Fate) {
-        if !sa.state.is_half_open() || fate == Fate::Remove {
+    fn apply_disposition(&mut self, sa: IkeSa, disposition: SaDisposition) {
+        if !sa.state.is_half_open() || disposition == SaDisposition::Remove {
             self.half_open.remove(sa.source.ip(), sa.serial);
-            let opening = (sa.source, sa.initiator_spi);
-            if self.by_opening.get(&opening) == Some(&sa.serial) {
-                self.by_opening.remove(&opening);
+            let sa_init_key = (sa.source, sa.initiator_spi);
+            if self.by_sa_init.get(&sa_init_key) == Some(&sa.serial) {
+                self.by_sa_init.remove(&sa_init_key);
             }
         }
-        match fate {
-            Fate::Keep => self.put(sa),
-            Fate::Remove => self.bury(sa),
+        match disposition {
+            SaDisposition::Keep => self.insert_sa(sa),
+            SaDisposition::Remove => self.destroy_sa(sa),
         }
     }
 
     /// Inserts an IKE SA into the table and schedules its timer.
-    fn put(&mut self, mut sa: IkeSa) {
+    fn insert_sa(&mut self, mut sa: IkeSa) {
         let due = sa.next_timeout();
         if sa.timer != Some(due) {
             if let Some(old) = sa.timer.replace(due) {
@@ -275,20 +278,20 @@ impl Responder {
             }
             self.timers.insert((due, sa.serial));
         }
-        if sa.state.is_under_way() {
-            self.under_way.insert(sa.serial);
+        if sa.state.is_registering() {
+            self.in_progress.insert(sa.serial);
         } else {
-            self.under_way.remove(&sa.serial);
+            self.in_progress.remove(&sa.serial);
         }
         self.sas.insert(sa.serial, sa);
     }
 
     /// Destroys an IKE SA that has already been taken out of the table, zeroizing its keys.
-    fn bury(&mut self, sa: IkeSa) {
+    fn destroy_sa(&mut self, sa: IkeSa) {
         if let Some(timer) = sa.timer {
             self.timers.remove(&(timer, sa.serial));
         }
-        self.under_way.remove(&sa.serial);
+        self.in_progress.remove(&sa.serial);
         self.by_spi.remove(&sa.responder_spi);
         if let Some(identity) = sa.identity {
             self.peers.remove(&identity, sa.serial);
@@ -300,58 +303,64 @@ impl Responder {
     }
 
     /// Removes an IKE SA from the table and destroys it.
-    fn forget(&mut self, serial: u64) {
+    fn remove_sa(&mut self, serial: u64) {
         if let Some(sa) = self.sas.remove(&serial) {
-            self.settle(sa, Fate::Remove);
+            self.apply_disposition(sa, SaDisposition::Remove);
         }
     }
 
     /// Responds with INVALID_MAJOR_VERSION to a request with a higher major version
     /// (RFC 7296 §2.5). Ignores other unparsable messages.
-    fn handle_foreign_version(&mut self, now: Instant, arrival: Arrival, message: &[u8]) {
-        let Some(octets) = message.first_chunk::<HEADER_LENGTH>() else {
+    fn handle_unsupported_version(&mut self, now: Instant, reply_path: ReplyPath, message: &[u8]) {
+        let Some(bytes) = message.first_chunk::<HEADER_LENGTH>() else {
             return;
         };
-        let mut readable = *octets;
-        if readable[17] >> 4 <= 2 {
+        let mut patched = *bytes;
+        if patched[17] >> 4 <= 2 {
             return;
         }
-        readable[17] = VERSION;
-        readable[24..28].copy_from_slice(&[0, 0, 0, HEADER_LENGTH as u8]);
-        let Ok(header) = Header::parse(&readable) else {
+        patched[17] = VERSION;
+        patched[24..28].copy_from_slice(&[0, 0, 0, HEADER_LENGTH as u8]);
+        let Ok(header) = Header::parse(&patched) else {
             return;
         };
-        if !header.flags.is_response() && self.stray_answers.allow(now, &self.config.limits) {
+        if !header.flags.is_response() && self.error_rate_limiter.allow(now, &self.config.limits) {
             let notify = Notify::empty(NotifyType::INVALID_MAJOR_VERSION);
-            self.answer_in_clear(arrival, &header, notify);
-            self.report(arrival.remote, None, RejectReason::MajorVersion);
+            self.send_unencrypted_notify(reply_path, &header, notify);
+            self.report_rejection(reply_path.remote, None, RejectReason::MajorVersion);
         }
     }
 
     /// Sends a rate-limited INVALID_IKE_SPI in response to a request for an unknown IKE SA
     /// (RFC 7296 §2.21.4).
-    fn handle_stray(&mut self, now: Instant, arrival: Arrival, header: &Header) {
+    fn handle_unknown_spi(&mut self, now: Instant, reply_path: ReplyPath, header: &Header) {
         let exchange = header.exchange;
         let ike = (ExchangeType::IKE_AUTH..=ExchangeType::INFORMATIONAL).contains(&exchange)
             || (ExchangeType::GSA_AUTH..=ExchangeType::GSA_REGISTRATION).contains(&exchange)
             || exchange == ExchangeType::IKE_INTERMEDIATE;
-        if ike && !header.flags.is_response() && self.stray_answers.allow(now, &self.config.limits)
+        if ike
+            && !header.flags.is_response()
+            && self.error_rate_limiter.allow(now, &self.config.limits)
         {
-            self.answer_in_clear(arrival, header, Notify::empty(NotifyType::INVALID_IKE_SPI));
+            self.send_unencrypted_notify(
+                reply_path,
+                header,
+                Notify::empty(NotifyType::INVALID_IKE_SPI),
+            );
         }
     }
 }
 
-impl StrayAnswers {
+impl ErrorRateLimiter {
     fn allow(&mut self, now: Instant, limits: &Limits) -> bool {
-        if now.saturating_duration_since(self.second) >= Duration::from_secs(1) {
+        if now.saturating_duration_since(self.window_start) >= Duration::from_secs(1) {
             *self = Self {
-                second: now,
-                given: 0,
+                window_start: now,
+                sent: 0,
             };
         }
-        let allowed = self.given < limits.invalid_ike_spi_per_second;
-        self.given += u32::from(allowed);
+        let allowed = self.sent < limits.invalid_ike_spi_per_second;
+        self.sent += u32::from(allowed);
         allowed
     }
 }

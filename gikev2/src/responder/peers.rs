@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::wire::{IdType, Identification};
 
 /// Authenticated IKE SAs, grouped by peer identity. SA identifiers increase over time.
-pub struct Peers<Name = u64> {
+pub struct PeerSaTable<Name = u64> {
     by_identity: BTreeMap<Identification, BTreeSet<Name>>,
 }
 
-impl<Name> Default for Peers<Name> {
+impl<Name> Default for PeerSaTable<Name> {
     fn default() -> Self {
         Self {
             by_identity: BTreeMap::new(),
@@ -19,7 +19,7 @@ impl<Name> Default for Peers<Name> {
 
 /// Lowercases FQDN and email identities, because keys and certificates match them
 /// case-insensitively.
-fn peer_of(identity: &Identification) -> Identification {
+fn normalize_identity(identity: &Identification) -> Identification {
     let mut peer = identity.clone();
     if matches!(peer.id_type, IdType::FQDN | IdType::RFC822_ADDRESS) {
         peer.data.make_ascii_lowercase();
@@ -27,21 +27,24 @@ fn peer_of(identity: &Identification) -> Identification {
     peer
 }
 
-impl<Name: Ord + Copy> Peers<Name> {
+impl<Name: Ord + Copy> PeerSaTable<Name> {
     /// Adds an IKE SA for a peer. If the peer now exceeds `limit`, returns its oldest other SA for
     /// eviction.
-    pub fn insert(&mut self, identity: &Identification, name: Name, most: usize) -> Option<Name> {
-        let sas = self.by_identity.entry(peer_of(identity)).or_default();
-        sas.insert(name);
-        let oldest = sas.iter().copied().find(|other| *other != name);
-        oldest.filter(|_| sas.len() > most)
+    pub fn insert(&mut self, identity: &Identification, id: Name, limit: usize) -> Option<Name> {
+        let sas = self
+            .by_identity
+            .entry(normalize_identity(identity))
+            .or_default();
+        sas.insert(id);
+        let oldest = sas.iter().copied().find(|other| *other != id);
+        oldest.filter(|_| sas.len() > limit)
     }
 
     /// Removes an IKE SA from the table.
-    pub fn remove(&mut self, identity: &Identification, name: Name) {
-        let peer = peer_of(identity);
+    pub fn remove(&mut self, identity: &Identification, id: Name) {
+        let peer = normalize_identity(identity);
         if let Some(sas) = self.by_identity.get_mut(&peer) {
-            sas.remove(&name);
+            sas.remove(&id);
             if sas.is_empty() {
                 self.by_identity.remove(&peer);
             }
@@ -54,10 +57,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_beyond_its_share_loses_its_oldest_and_no_other_peer_does() {
+    fn peer_over_limit_evicts_only_its_own_oldest_sa() {
         let (one, same) = (Identification::fqdn("m-1"), Identification::fqdn("M-1"));
         let other = Identification::fqdn("m-2");
-        let mut peers = Peers::default();
+        let mut peers = PeerSaTable::default();
         assert_eq!(peers.insert(&other, 1, 2), None);
         assert_eq!(peers.insert(&one, 3, 2), None);
         assert_eq!(peers.insert(&same, 4, 2), None);

@@ -4,131 +4,140 @@
 use std::time::Duration;
 
 use crate::exchange::key_schedule::Role;
-use crate::exchange::message_id::Position;
+use crate::exchange::message_id::WindowPosition;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::protect::Opened;
+use crate::exchange::protect::OpenOutcome;
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::{Asked, Due, Outstanding};
-use crate::wire::payload::Chain;
+use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
+use crate::wire::payload::PayloadChain;
 use crate::wire::{
     Delete, ExchangeType, Field, Header, Message, Notify, NotifyType, ParseError, Payload,
-    Protected,
+    ProtectedPayload,
 };
 
 use super::ike_sa::{IkeSa, State};
-use super::{Arrival, Event, Fate, IkeSaHandle, Refusal, RejectReason, Responder, Turn};
+use super::{
+    Event, ExchangeContext, IkeSaHandle, RegistrationRejection, RejectReason, ReplyPath, Responder,
+    SaDisposition,
+};
 
 /// How long a closed IKE SA still responds to retransmissions of its last request.
-const AFTERGLOW: Duration = Duration::from_secs(5);
+const CLOSED_SA_LINGER: Duration = Duration::from_secs(5);
 
 /// Overall timeout for a request sent by the key server, regardless of the retransmission policy.
-const REQUEST_TIME: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of bytes buffered for a fragmented message from an unauthenticated peer. Enough
 /// for eight 4 KiB certificates, which exceeds any certificate chain in practice.
-const MOST_UNPROVEN_OCTETS: usize = 32 * 1024;
+const MAX_UNAUTHENTICATED_BYTES: usize = 32 * 1024;
 
 impl Responder {
     /// Handles an encrypted message for `sa`.
     pub(super) fn handle_protected(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         datagram: &[u8],
-    ) -> Fate {
+    ) -> SaDisposition {
         let Ok(message) = Message::parse(datagram) else {
-            return Fate::Keep;
+            return SaDisposition::Keep;
         };
         let header = message.header;
-        if matches!(message.protected, Some(Protected::Fragment(_))) && !sa.peer.fragmentation {
-            return Fate::Keep;
+        if matches!(message.protected, Some(ProtectedPayload::Fragment(_)))
+            && !sa.peer.fragmentation
+        {
+            return SaDisposition::Keep;
         }
         if header.flags.is_response() {
-            return self.handle_answer(turn, sa, &message);
+            return self.handle_response(cx, sa, &message);
         }
         match sa.window.position(header.message_id) {
-            Position::Outside => return Fate::Keep,
-            Position::Repeated => {
-                let answer = sa.repeated_answer(turn.now, arrival.remote, &message, datagram);
-                self.transmit(arrival, answer);
-                return Fate::Keep;
+            WindowPosition::Outside => return SaDisposition::Keep,
+            WindowPosition::Retransmitted => {
+                let response =
+                    sa.retransmit_response(cx.now, reply_path.remote, &message, datagram);
+                self.transmit(reply_path, response);
+                return SaDisposition::Keep;
             }
-            Position::Next => {}
+            WindowPosition::Next => {}
         }
         let key_wrap = sa.schedule.suite().key_wrap;
         if !sa
             .state
             .allows(header.exchange, key_wrap, self.config.childless)
         {
-            return Fate::Keep;
+            return SaDisposition::Keep;
         }
-        let (chain, flags) = match sa.schedule.open(turn.now, &message, &mut sa.reassembly) {
-            Opened::Refused => return Fate::Keep,
-            Opened::Incomplete => {
-                sa.remember_request(&message, datagram);
-                return self.bound_fragments(sa);
+        let (chain, flags) = match sa.schedule.open(cx.now, &message, &mut sa.reassembly) {
+            OpenOutcome::Rejected => return SaDisposition::Keep,
+            OpenOutcome::Incomplete => {
+                sa.record_request(&message, datagram);
+                return self.enforce_reassembly_limit(sa);
             }
-            Opened::Complete(chain, flags) => (chain, flags),
+            OpenOutcome::Complete(chain, flags) => (chain, flags),
         };
-        sa.remember_request(&message, datagram);
+        sa.record_request(&message, datagram);
         sa.window.advance();
-        sa.follow(arrival);
-        self.handle_request(turn, sa, arrival, &header, flags, &chain)
+        sa.update_reply_path(reply_path);
+        self.handle_request(cx, sa, reply_path, &header, flags, &chain)
     }
 
     /// Removes a half-open IKE SA whose buffered fragments exceed the limit for unauthenticated
     /// peers.
-    fn bound_fragments(&mut self, sa: &IkeSa) -> Fate {
-        let found = sa.reassembly.octets();
-        if !sa.state.is_half_open() || found <= MOST_UNPROVEN_OCTETS {
-            return Fate::Keep;
+    fn enforce_reassembly_limit(&mut self, sa: &IkeSa) -> SaDisposition {
+        let buffered = sa.reassembly.buffered_bytes();
+        if !sa.state.is_half_open() || buffered <= MAX_UNAUTHENTICATED_BYTES {
+            return SaDisposition::Keep;
         }
-        let field = Field::at("fragmented message", 0);
-        let error = field.wrong_length("at most 32768 before authentication", found);
-        self.reject(sa, RejectReason::Malformed(error));
-        Fate::Remove
+        let field = Field::new("fragmented message", 0);
+        let error = field.wrong_length("at most 32768 before authentication", buffered);
+        self.report_sa_rejection(sa, RejectReason::Malformed(error));
+        SaDisposition::Remove
     }
 
     fn handle_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         flags: u8,
-        chain: &Chain,
-    ) -> Fate {
-        let request = match chain.parse().and_then(Payloads::sort) {
+        chain: &PayloadChain,
+    ) -> SaDisposition {
+        let request = match chain.parse().and_then(Payloads::group_by_type) {
             Ok(request) => Payloads {
-                reserved: chain.reserved_of(crate::wire::PayloadType::IDENTIFICATION_INITIATOR),
+                reserved: chain
+                    .id_reserved_bytes(crate::wire::PayloadType::IDENTIFICATION_INITIATOR),
                 ..request
             },
-            Err(error) => return self.handle_malformed(turn, sa, arrival, header, error),
+            Err(error) => return self.handle_malformed(cx, sa, reply_path, header, error),
         };
         match header.exchange {
             ExchangeType::IKE_INTERMEDIATE => {
-                let folded = sa.schedule.fold(Role::Initiator, header, flags, chain);
-                if folded.is_err() {
-                    return Fate::Remove;
+                let updated = sa
+                    .schedule
+                    .update_int_auth(Role::Initiator, header, flags, chain);
+                if updated.is_err() {
+                    return SaDisposition::Remove;
                 }
-                self.handle_intermediate(turn, sa, arrival, header, &request)
+                self.handle_intermediate(cx, sa, reply_path, header, &request)
             }
             ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {
-                self.handle_authentication(turn, sa, arrival, header, request)
+                self.handle_authentication(cx, sa, reply_path, header, request)
             }
             ExchangeType::GSA_REGISTRATION => {
-                self.handle_registration(turn, sa, arrival, header, request)
+                self.handle_registration(cx, sa, reply_path, header, request)
             }
             ExchangeType::INFORMATIONAL => {
-                self.handle_informational(turn, sa, arrival, header, &request)
+                self.handle_informational(cx, sa, reply_path, header, &request)
             }
             _ => {
                 // Reject CREATE_CHILD_SA, because there are no Child SAs and the IKE SA is too
                 // short-lived to need rekeying.
-                sa.idle_until(turn.now + self.config.limits.idle_grace);
-                let refusal = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
-                self.answer(sa, arrival, header, &[refusal])
+                sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
+                let rejection = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
+                self.send_response(sa, reply_path, header, &[rejection])
             }
         }
     }
@@ -138,175 +147,179 @@ impl Responder {
     /// (RFC 7296 §2.5, §2.21.3).
     fn handle_malformed(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         error: ParseError,
-    ) -> Fate {
-        let notify = Notify::malformed(error);
+    ) -> SaDisposition {
+        let notify = Notify::from_parse_error(error);
         let survives = notify.notify_type == NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD
             && matches!(sa.state, State::Established);
-        let fate = self.answer(sa, arrival, header, &[Payload::Notify(notify)]);
-        self.reject(sa, RejectReason::Malformed(error));
+        let disposition = self.send_response(sa, reply_path, header, &[Payload::Notify(notify)]);
+        self.report_sa_rejection(sa, RejectReason::Malformed(error));
         if !survives {
-            self.end(turn, sa);
+            self.mark_closed(cx, sa);
         }
-        fate
+        disposition
     }
 
     /// Responds with INVALID_SYNTAX and closes the IKE SA.
-    pub(super) fn refuse_request(
+    pub(super) fn reject_request(
         &mut self,
-        turn: &Turn<'_>,
+        cx: &ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         reason: RejectReason,
-    ) -> Fate {
-        let refusal = Payload::notification(NotifyType::INVALID_SYNTAX);
-        let fate = self.answer(sa, arrival, header, &[refusal]);
-        self.reject(sa, reason);
-        self.end(turn, sa);
-        fate
+    ) -> SaDisposition {
+        let rejection = Payload::notification(NotifyType::INVALID_SYNTAX);
+        let disposition = self.send_response(sa, reply_path, header, &[rejection]);
+        self.report_sa_rejection(sa, reason);
+        self.mark_closed(cx, sa);
+        disposition
     }
 
     /// Sends and caches the response to `request`.
-    pub(super) fn answer(
+    pub(super) fn send_response(
         &mut self,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         request: &Header,
         payloads: &[Payload],
-    ) -> Fate {
-        let Ok(datagrams) = sa.answer(request, payloads) else {
-            return Fate::Remove;
+    ) -> SaDisposition {
+        let Ok(datagrams) = sa.seal_response(request, payloads) else {
+            return SaDisposition::Remove;
         };
-        self.transmit(arrival, datagrams);
-        Fate::Keep
+        self.transmit(reply_path, datagrams);
+        SaDisposition::Keep
     }
 
-    pub(super) fn reject(&mut self, sa: &IkeSa, reason: RejectReason) {
-        self.report(sa.arrival.remote, sa.identity.clone(), reason);
+    pub(super) fn report_sa_rejection(&mut self, sa: &IkeSa, reason: RejectReason) {
+        self.report_rejection(sa.reply_path.remote, sa.identity.clone(), reason);
     }
 
     /// Marks an IKE SA as closed. It lingers briefly to respond to retransmissions of the last
     /// request.
-    pub(super) fn end(&mut self, turn: &Turn<'_>, sa: &mut IkeSa) {
-        sa.state = State::Over;
-        sa.asked = None;
-        sa.deadline = turn.now + AFTERGLOW;
+    pub(super) fn mark_closed(&mut self, cx: &ExchangeContext<'_>, sa: &mut IkeSa) {
+        sa.state = State::Closed;
+        sa.pending_exchange = None;
+        sa.deadline = cx.now + CLOSED_SA_LINGER;
     }
 
     /// Starts closing the IKE SA by sending a Delete request.
-    pub(super) fn close(&mut self, turn: &mut Turn<'_>, sa: &mut IkeSa) -> Fate {
+    pub(super) fn close(&mut self, cx: &mut ExchangeContext<'_>, sa: &mut IkeSa) -> SaDisposition {
         match sa.state {
-            State::Established | State::Deciding(_) => {}
-            State::Closing | State::Over => return Fate::Keep,
-            State::KeyExchange(_) | State::Authentication => return Fate::Remove,
+            State::Established | State::AwaitingDecision(_) => {}
+            State::Closing | State::Closed => return SaDisposition::Keep,
+            State::KeyExchange(_) | State::Authentication => return SaDisposition::Remove,
         }
-        if sa.asked.is_some() {
+        if sa.pending_exchange.is_some() {
             // Only one request may be in flight, so defer the Delete for at most `REQUEST_TIMEOUT`.
-            if sa.close_when_answered && turn.now >= sa.deadline {
-                return Fate::Remove;
+            if sa.close_after_response && cx.now >= sa.deadline {
+                return SaDisposition::Remove;
             }
-            if !std::mem::replace(&mut sa.close_when_answered, true) {
-                sa.deadline = turn.now + REQUEST_TIME;
+            if !std::mem::replace(&mut sa.close_after_response, true) {
+                sa.deadline = cx.now + REQUEST_TIMEOUT;
             }
-            return Fate::Keep;
+            return SaDisposition::Keep;
         }
         let delete = [Payload::Delete(Delete::IkeSa)];
-        let sent = self.ask(turn, sa, ExchangeType::INFORMATIONAL, &delete);
+        let sent = self.send_request(cx, sa, ExchangeType::INFORMATIONAL, &delete);
         if sent.is_none() {
-            return Fate::Remove;
+            return SaDisposition::Remove;
         }
         sa.state = State::Closing;
-        Fate::Keep
+        SaDisposition::Keep
     }
 
     /// Sends a request and starts its retransmission timer. Returns `None` if the request cannot be
     /// encoded.
-    pub(super) fn ask(
+    pub(super) fn send_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Option<()> {
-        let (message_id, datagrams) = sa.request(exchange, payloads)?;
-        self.transmit(sa.arrival, datagrams.clone());
-        sa.asked = Some(Asked {
+        let (message_id, datagrams) = sa.seal_request(exchange, payloads)?;
+        self.transmit(sa.reply_path, datagrams.clone());
+        sa.pending_exchange = Some(PendingExchange {
             exchange,
             message_id,
-            outstanding: Outstanding::new(datagrams, &self.config.retransmission, turn),
+            outstanding: OutstandingRequest::new(datagrams, &self.config.retransmission, cx),
         });
-        sa.deadline = turn.now + REQUEST_TIME;
+        sa.deadline = cx.now + REQUEST_TIMEOUT;
         Some(())
     }
 
     /// Handles the peer's response to a Delete or an in-band rekey.
-    fn handle_answer(
+    fn handle_response(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
         message: &Message<'_>,
-    ) -> Fate {
+    ) -> SaDisposition {
         let header = message.header;
-        let asked = sa.asked.as_ref();
-        let expected = asked.is_some_and(|asked| asked.is_answered_by(&header));
+        let pending = sa.pending_exchange.as_ref();
+        let expected = pending.is_some_and(|pending| pending.matches_response(&header));
         // Responses from the peer are always short, so ignore fragments. The SA's reassembly buffer
         // is reserved for requests.
-        if !expected || !matches!(message.protected, Some(Protected::Whole(_))) {
-            return Fate::Keep;
+        if !expected || !matches!(message.protected, Some(ProtectedPayload::Unfragmented(_))) {
+            return SaDisposition::Keep;
         }
         let opened = sa
             .schedule
-            .open(turn.now, message, &mut Reassembly::default());
-        if !matches!(opened, Opened::Complete(..)) {
-            return Fate::Keep;
+            .open(cx.now, message, &mut Reassembly::default());
+        if !matches!(opened, OpenOutcome::Complete(..)) {
+            return SaDisposition::Keep;
         }
         if header.exchange != ExchangeType::GSA_INBAND_REKEY {
-            return Fate::Remove;
+            return SaDisposition::Remove;
         }
-        sa.asked = None;
-        sa.idle_until(turn.now + self.config.limits.idle_grace);
+        sa.pending_exchange = None;
+        sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
         if let Some(identity) = sa.identity.clone() {
             self.events.push_back(Event::InbandRekeyed {
                 ike_sa: IkeSaHandle(sa.serial),
                 identity,
             });
         }
-        if std::mem::take(&mut sa.close_when_answered) {
-            return self.close(turn, sa);
+        if std::mem::take(&mut sa.close_after_response) {
+            return self.close(cx, sa);
         }
-        Fate::Keep
+        SaDisposition::Keep
     }
 
     /// Handles an IKE SA's reassembly, retransmission and state timeouts.
-    pub(super) fn handle_ike_sa_timeout(&mut self, turn: &mut Turn<'_>, sa: &mut IkeSa) -> Fate {
-        sa.reassembly.handle_timeout(turn.now);
-        if let Some(Asked { outstanding, .. }) = &mut sa.asked {
-            match outstanding.handle_timeout(&self.config.retransmission, turn.now, turn.entropy) {
-                Due::NotYet => {}
-                Due::GiveUp => return Fate::Remove,
-                Due::Repeat => {
+    pub(super) fn handle_ike_sa_timeout(
+        &mut self,
+        cx: &mut ExchangeContext<'_>,
+        sa: &mut IkeSa,
+    ) -> SaDisposition {
+        sa.reassembly.handle_timeout(cx.now);
+        if let Some(PendingExchange { outstanding, .. }) = &mut sa.pending_exchange {
+            match outstanding.handle_timeout(&self.config.retransmission, cx.now, cx.entropy) {
+                RetransmitAction::Wait => {}
+                RetransmitAction::GiveUp => return SaDisposition::Remove,
+                RetransmitAction::Resend => {
                     let datagrams = outstanding.datagrams();
-                    self.transmit(sa.arrival, datagrams);
+                    self.transmit(sa.reply_path, datagrams);
                 }
             }
         }
-        if turn.now < sa.deadline {
-            return Fate::Keep;
+        if cx.now < sa.deadline {
+            return SaDisposition::Keep;
         }
         match &sa.state {
-            State::KeyExchange(_) | State::Authentication | State::Closing | State::Over => {
-                Fate::Remove
+            State::KeyExchange(_) | State::Authentication | State::Closing | State::Closed => {
+                SaDisposition::Remove
             }
-            State::Established => self.close(turn, sa),
-            State::Deciding(_) => {
+            State::Established => self.close(cx, sa),
+            State::AwaitingDecision(_) => {
                 // The caller did not decide in time. Fail the registration so that the member can
                 // try another key server.
-                self.refuse_registration(turn, sa, Refusal::RegistrationFailed)
+                self.reject_registration(cx, sa, RegistrationRejection::RegistrationFailed)
             }
         }
     }

@@ -3,18 +3,19 @@
 
 use std::time::Instant;
 
-use crate::exchange::key_download::{key_download, wrapped};
+use crate::exchange::key_download::{build_key_download, wrap_with_default_key};
 use crate::exchange::payloads::Payloads;
 use crate::keys::wrap::WrapError;
-use crate::wire::idg::names_a_group;
+use crate::wire::idg::is_valid_group_id;
 use crate::wire::{Header, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload};
 use crate::{Entropy, Secret};
 
-use super::event::MOST_USED_TRAFFIC_KEYS;
-use super::ike_sa::{Deciding, IkeSa, State};
+use super::event::MAX_USED_TRAFFIC_KEYS;
+use super::ike_sa::{IkeSa, PendingRegistration, State};
 use super::{
-    AnswerError, Arrival, Event, Fate, Grant, GrantKeys, IkeSaHandle, Refusal, RegistrationHandle,
-    RegistrationRequest, RejectReason, RekeyKey, Responder, Turn,
+    Event, ExchangeContext, Grant, GrantKeys, IkeSaHandle, RegistrationHandle,
+    RegistrationRejection, RegistrationRequest, RejectReason, RekeyKey, ReplyPath, RespondError,
+    Responder, SaDisposition,
 };
 
 impl Responder {
@@ -31,20 +32,24 @@ impl Responder {
         handle: RegistrationHandle,
         grant: Grant,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), AnswerError> {
-        let mut sa = self.take_deciding(handle)?;
-        let answer = admit(&mut sa, grant).ok_or(AnswerError::Encoding);
-        let outcome = answer.map(|datagrams| self.transmit(sa.arrival, datagrams));
-        let mut turn = Turn { now, entropy };
-        let fate = match outcome {
+    ) -> Result<(), RespondError> {
+        let mut sa = self.take_pending_sa(handle)?;
+        let response = seal_grant_response(&mut sa, grant).ok_or(RespondError::Encoding);
+        let outcome = response.map(|datagrams| self.transmit(sa.reply_path, datagrams));
+        let mut cx = ExchangeContext { now, entropy };
+        let disposition = match outcome {
             Ok(()) => {
                 sa.state = State::Established;
-                sa.idle_until(now + self.config.limits.idle_grace);
-                Fate::Keep
+                sa.set_idle_deadline(now + self.config.limits.idle_timeout);
+                SaDisposition::Keep
             }
-            Err(_) => self.refuse_registration(&mut turn, &mut sa, Refusal::RegistrationFailed),
+            Err(_) => self.reject_registration(
+                &mut cx,
+                &mut sa,
+                RegistrationRejection::RegistrationFailed,
+            ),
         };
-        self.settle(sa, fate);
+        self.apply_disposition(sa, disposition);
         outcome
     }
 
@@ -53,70 +58,73 @@ impl Responder {
     /// # Errors
     ///
     /// [`RespondError::Stale`] if the request is no longer pending.
-    pub fn refuse(
+    pub fn reject(
         &mut self,
         now: Instant,
         handle: RegistrationHandle,
-        refusal: Refusal,
+        rejection: RegistrationRejection,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), AnswerError> {
-        let mut sa = self.take_deciding(handle)?;
-        let fate = self.refuse_registration(&mut Turn { now, entropy }, &mut sa, refusal);
-        self.settle(sa, fate);
+    ) -> Result<(), RespondError> {
+        let mut sa = self.take_pending_sa(handle)?;
+        let disposition =
+            self.reject_registration(&mut ExchangeContext { now, entropy }, &mut sa, rejection);
+        self.apply_disposition(sa, disposition);
         Ok(())
     }
 
-    fn take_deciding(&mut self, handle: RegistrationHandle) -> Result<IkeSa, AnswerError> {
+    fn take_pending_sa(&mut self, handle: RegistrationHandle) -> Result<IkeSa, RespondError> {
         let state = self.sas.get(&handle.ike_sa).map(|sa| &sa.state);
         let message_id = handle.message_id;
-        if !matches!(state, Some(State::Deciding(it)) if it.request.message_id == message_id) {
-            return Err(AnswerError::Stale);
+        if !matches!(state, Some(State::AwaitingDecision(it)) if it.request.message_id == message_id)
+        {
+            return Err(RespondError::Stale);
         }
-        self.sas.remove(&handle.ike_sa).ok_or(AnswerError::Stale)
+        self.sas.remove(&handle.ike_sa).ok_or(RespondError::Stale)
     }
 
     /// Sends an error response to the pending registration. The IKE SA stays open so that the
     /// member can retry.
-    pub(super) fn refuse_registration(
+    pub(super) fn reject_registration(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        refusal: Refusal,
-    ) -> Fate {
-        let State::Deciding(deciding) = std::mem::replace(&mut sa.state, State::Established) else {
-            return Fate::Keep;
+        rejection: RegistrationRejection,
+    ) -> SaDisposition {
+        let State::AwaitingDecision(pending) = std::mem::replace(&mut sa.state, State::Established)
+        else {
+            return SaDisposition::Keep;
         };
-        let mut payloads = deciding.proof;
-        payloads.push(Payload::notification(refusal.notify_type()));
-        sa.idle_until(turn.now + self.config.limits.idle_grace);
-        let arrival = sa.arrival;
-        self.reject(sa, RejectReason::Registration(refusal));
-        self.answer(sa, arrival, &deciding.request, &payloads)
+        let mut payloads = pending.auth_payloads;
+        payloads.push(Payload::notification(rejection.notify_type()));
+        sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
+        let reply_path = sa.reply_path;
+        self.report_sa_rejection(sa, RejectReason::Registration(rejection));
+        self.send_response(sa, reply_path, &pending.request, &payloads)
     }
 
     /// Handles a GSA_REGISTRATION request on an established IKE SA.
     pub(super) fn handle_registration(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
-        arrival: Arrival,
+        reply_path: ReplyPath,
         header: &Header,
         request: Payloads,
-    ) -> Fate {
+    ) -> SaDisposition {
         let (Some(group), Some(identity)) = (request.group.clone(), sa.identity.clone()) else {
-            let reason = RejectReason::PayloadSet("GSA_REGISTRATION without IDg");
-            return self.refuse_request(turn, sa, arrival, header, reason);
+            let reason = RejectReason::InvalidPayloads("GSA_REGISTRATION without IDg");
+            return self.reject_request(cx, sa, reply_path, header, reason);
         };
-        let leaves = [
+        let leave_reasons = [
             NotifyType::NO_PROPOSAL_CHOSEN,
             NotifyType::REGISTRATION_FAILED,
         ];
-        if let Some(reason) = leaves
+        if let Some(reason) = leave_reasons
             .into_iter()
             .find(|reason| request.has_notify(*reason))
         {
-            sa.idle_until(turn.now + self.config.limits.idle_grace);
-            let (ike_sa, remote) = (IkeSaHandle(sa.serial), arrival.remote);
+            sa.set_idle_deadline(cx.now + self.config.limits.idle_timeout);
+            let (ike_sa, remote) = (IkeSaHandle(sa.serial), reply_path.remote);
             self.events.push_back(Event::Left {
                 ike_sa,
                 identity,
@@ -124,9 +132,9 @@ impl Responder {
                 reason,
                 remote,
             });
-            return self.answer(sa, arrival, header, &[]);
+            return self.send_response(sa, reply_path, header, &[]);
         }
-        self.ask_owner(turn, sa, header, request, Vec::new())
+        self.emit_registration_request(cx, sa, header, request, Vec::new())
     }
 
     /// Emits a registration event for the caller to decide on. The eventual response starts with
@@ -134,43 +142,43 @@ impl Responder {
     ///
     /// The event carries the addresses that the response will use, because the source of a single
     /// datagram can be spoofed.
-    pub(super) fn ask_owner(
+    pub(super) fn emit_registration_request(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut ExchangeContext<'_>,
         sa: &mut IkeSa,
         header: &Header,
         request: Payloads,
-        proof: Vec<Payload>,
-    ) -> Fate {
+        auth_payloads: Vec<Payload>,
+    ) -> SaDisposition {
         let (Some(group), Some(identity)) = (request.group.clone(), sa.identity.clone()) else {
-            return Fate::Remove;
+            return SaDisposition::Remove;
         };
-        let initial = !proof.is_empty();
-        let acknowledges =
-            sa.peer.ours && request.has_notify(NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT);
-        sa.state = State::Deciding(Box::new(Deciding {
+        let is_initial = !auth_payloads.is_empty();
+        let supports_rekey_acks =
+            sa.peer.is_getvpn && request.has_notify(NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT);
+        sa.state = State::AwaitingDecision(Box::new(PendingRegistration {
             request: *header,
-            proof,
-            acknowledges,
+            auth_payloads,
+            supports_rekey_acks,
         }));
-        sa.deadline = turn.now + self.config.limits.decision_time;
-        if !names_a_group(&group) {
-            return self.refuse_registration(turn, sa, Refusal::InvalidGroupId);
+        sa.deadline = cx.now + self.config.limits.decision_timeout;
+        if !is_valid_group_id(&group) {
+            return self.reject_registration(cx, sa, RegistrationRejection::InvalidGroupId);
         }
         let sender_ids = request
             .notify(NotifyType::GROUP_SENDER)
             .map(|notify| notify.data_u32().unwrap_or(1).max(1));
         let mut used_traffic_keys = request
             .notify(NotifyType::GETVPN_TRAFFIC_KEYS_USED)
-            .filter(|_| sa.peer.ours)
+            .filter(|_| sa.peer.is_getvpn)
             .and_then(Notify::data_spis)
             .unwrap_or_default();
-        used_traffic_keys.truncate(MOST_USED_TRAFFIC_KEYS);
+        used_traffic_keys.truncate(MAX_USED_TRAFFIC_KEYS);
         let (Ok(acknowledgement_key), Some(proposal)) = (
             sa.schedule.acknowledgement_key(),
             sa.schedule.suite().proposal(),
         ) else {
-            return Fate::Remove;
+            return SaDisposition::Remove;
         };
         self.events.push_back(Event::Registration {
             handle: RegistrationHandle {
@@ -186,37 +194,37 @@ impl Responder {
                     .map(|capabilities| capabilities.proposals),
                 sender_ids,
                 proposal,
-                local: sa.arrival.local,
-                remote: sa.arrival.remote,
+                local: sa.reply_path.local,
+                remote: sa.reply_path.remote,
                 behind_nat: sa.peer.behind_nat,
                 fragmentation: sa.peer.fragmentation,
-                private_extensions: sa.peer.ours,
-                acknowledges,
+                private_extensions: sa.peer.is_getvpn,
+                supports_rekey_acks,
                 used_traffic_keys,
                 acknowledgement_key,
-                initial,
+                is_initial,
             }),
         });
-        Fate::Keep
+        SaDisposition::Keep
     }
 }
 
 /// Encrypts the response that carries `grant`. Returns `None` if it cannot be encoded.
-fn admit(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
-    let State::Deciding(deciding) = &sa.state else {
+fn seal_grant_response(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
+    let State::AwaitingDecision(pending) = &sa.state else {
         return None;
     };
     let download = encode_keys(&sa.schedule.key_wrap_key().ok()?, grant.keys).ok()?;
-    let mut payloads = deciding.proof.clone();
-    payloads.push(sa.peer.policy(grant.gsa));
+    let mut payloads = pending.auth_payloads.clone();
+    payloads.push(sa.peer.gsa_payload(grant.gsa));
     payloads.push(Payload::KeyDownload(download));
-    if deciding.acknowledges {
+    if pending.supports_rekey_acks {
         let data = grant.registration_id.to_be_bytes();
         let notify = Notify::new(NotifyType::GETVPN_REGISTRATION_ID, &data);
         payloads.push(Payload::Notify(notify));
     }
-    let request = deciding.request;
-    sa.answer(&request, &payloads).ok()
+    let request = pending.request;
+    sa.seal_response(&request, &payloads).ok()
 }
 
 /// Wraps the keys of a grant under the IKE SA's GSK_w.
@@ -224,7 +232,7 @@ fn encode_keys(default_key: &Secret, keys: GrantKeys) -> Result<KeyDownload, Wra
     let mut rekey = None;
     if let Some(grant) = keys.rekey {
         let sa_key = match grant.key {
-            RekeyKey::Plain(key) => wrapped(default_key, 0, &key)?,
+            RekeyKey::Plain(key) => wrap_with_default_key(default_key, 0, &key)?,
             RekeyKey::Wrapped(key) => key,
         };
         rekey = Some((grant.spi, vec![sa_key]));
@@ -236,8 +244,10 @@ fn encode_keys(default_key: &Secret, keys: GrantKeys) -> Result<KeyDownload, Wra
         unknown: Vec::new(),
     };
     for (key_id, key) in &keys.plain_wrap_keys {
-        member.wrap_keys.push(wrapped(default_key, *key_id, key)?);
+        member
+            .wrap_keys
+            .push(wrap_with_default_key(default_key, *key_id, key)?);
     }
     let data = keys.data.iter().map(|(spi, key)| (*spi, key));
-    key_download(default_key, rekey, data, member)
+    build_key_download(default_key, rekey, data, member)
 }

@@ -10,127 +10,137 @@ use std::time::Instant;
 
 use crate::crypto::key_exchange;
 use crate::exchange::authentication::{self, Transcript};
-use crate::exchange::key_schedule::{KeySchedule, Opening, Role};
+use crate::exchange::key_schedule::{KeySchedule, Role, SaInitParams};
 use crate::exchange::nat;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::proposal::{self, Acceptance};
-use crate::wire::message::write_clear;
+use crate::exchange::proposal::{self, SelectionCriteria};
+use crate::wire::message::write_unencrypted;
 use crate::wire::nonce::NONCE_LENGTH;
 use crate::wire::{
     Field, Flags, Header, IkeSpi, KeyExchange, Message, Nonce, Notify, NotifyType, ParseError,
     Payload, SecurityAssociation, VendorId,
 };
 
-use super::half_open::Room;
-use super::ike_sa::{IkeSa, Peer};
-use super::{Arrival, RejectReason, Responder, Turn};
+use super::half_open::HalfOpenCapacity;
+use super::ike_sa::{IkeSa, PeerInfo};
+use super::{ExchangeContext, RejectReason, ReplyPath, Responder};
 
 /// Maximum size in bytes of an IKE_SA_INIT request, which is stored until the peer authenticates.
 /// This is more than twice the size of an ML-KEM-1024 key. RFC 7296 §2 recommends supporting 3,000
 /// bytes.
-const LONGEST_REQUEST: usize = 4096;
+const MAX_SA_INIT_LEN: usize = 4096;
 
 impl Responder {
     /// Handles an IKE_SA_INIT request.
-    pub(super) fn handle_opening(
+    pub(super) fn handle_sa_init(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
     ) {
         if header.message_id != 0 || header.initiator_spi.is_zero() {
             return;
         }
-        if let Some(serial) = self.by_opening.get(&(arrival.remote, header.initiator_spi))
+        if let Some(serial) = self
+            .by_sa_init
+            .get(&(reply_path.remote, header.initiator_spi))
             && let Some(sa) = self.sas.get_mut(serial)
-            && let Some(answer) = sa.repeated_opening(turn.now, message)
+            && let Some(response) = sa.retransmit_sa_init_response(cx.now, message)
         {
-            return self.transmit(arrival, answer);
+            return self.transmit(reply_path, response);
         }
-        if let Err(refused) = self.open_ike_sa(turn, arrival, header, message) {
-            if let Some(notify) = refused.notify {
-                self.answer_in_clear(arrival, header, notify);
+        if let Err(rejection) = self.open_ike_sa(cx, reply_path, header, message) {
+            if let Some(notify) = rejection.notify {
+                self.send_unencrypted_notify(reply_path, header, notify);
             }
-            if let Some(reason) = refused.reason {
-                self.report(arrival.remote, None, reason);
+            if let Some(reason) = rejection.reason {
+                self.report_rejection(reply_path.remote, None, reason);
             }
         }
     }
 
     fn open_ike_sa(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
         header: &Header,
         datagram: &[u8],
-    ) -> Result<(), Refused> {
-        if datagram.len() > LONGEST_REQUEST {
-            let field = Field::at("IKE_SA_INIT request", 0);
+    ) -> Result<(), SaInitRejection> {
+        if datagram.len() > MAX_SA_INIT_LEN {
+            let field = Field::new("IKE_SA_INIT request", 0);
             let error = field.wrong_length("at most 4096", datagram.len());
-            return Err(Refused::malformed(error));
+            return Err(SaInitRejection::malformed(error));
         }
-        let message = Message::parse(datagram).map_err(Refused::malformed)?;
-        let request = Payloads::sort(message.clear).map_err(Refused::malformed)?;
-        let (Some(offer), Some(theirs), Some(nonce)) = (
+        let message = Message::parse(datagram).map_err(SaInitRejection::malformed)?;
+        let request =
+            Payloads::group_by_type(message.unencrypted).map_err(SaInitRejection::malformed)?;
+        let (Some(offer), Some(peer_ke), Some(nonce)) = (
             &request.security_association,
             &request.key_exchange,
             &request.nonce,
         ) else {
-            return Err(Refused::invalid_syntax(RejectReason::PayloadSet(
-                "IKE_SA_INIT without SA, KE or nonce",
-            )));
+            return Err(SaInitRejection::invalid_syntax(
+                RejectReason::InvalidPayloads("IKE_SA_INIT without SA, KE or nonce"),
+            ));
         };
-        self.check_cookie(turn, arrival, header, &request, &nonce.0)?;
-        let evicted = self.make_room(turn.now, arrival.remote)?;
+        self.check_cookie(cx, reply_path, header, &request, &nonce.0)?;
+        let evicted = self.check_capacity(cx.now, reply_path.remote)?;
 
-        let acceptance = Acceptance {
+        let criteria = SelectionCriteria {
             proposals: &self.config.proposals,
             childless: self.config.childless,
             intermediate: request.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED),
         };
-        let (suite, answer) =
-            proposal::choose(&offer.proposals, acceptance).ok_or_else(Refused::no_proposal)?;
-        if theirs.method != suite.method {
-            let wanted = suite.method.0.to_be_bytes();
-            return Err(Refused::retry(NotifyType::INVALID_KE_PAYLOAD, &wanted));
+        let (suite, selected) = proposal::select_proposal(&offer.proposals, criteria)
+            .ok_or_else(SaInitRejection::no_proposal)?;
+        if peer_ke.method != suite.method {
+            let selected_method = suite.method.0.to_be_bytes();
+            return Err(SaInitRejection::retry(
+                NotifyType::INVALID_KE_PAYLOAD,
+                &selected_method,
+            ));
         }
-        let (public_value, shared) =
-            key_exchange::respond(suite.method, &theirs.data, turn.entropy)
-                .map_err(|_| Refused::invalid_syntax(RejectReason::KeyExchange))?;
+        let (public_value, shared) = key_exchange::respond(suite.method, &peer_ke.data, cx.entropy)
+            .map_err(|_| SaInitRejection::invalid_syntax(RejectReason::KeyExchange))?;
 
-        let mut own_nonce = vec![0; NONCE_LENGTH];
-        turn.entropy.fill(&mut own_nonce);
-        let responder_spi = self.fresh_spi(turn);
-        let opening = Opening {
+        let mut local_nonce = vec![0; NONCE_LENGTH];
+        cx.entropy.fill(&mut local_nonce);
+        let responder_spi = self.generate_spi(cx);
+        let init_params = SaInitParams {
             initiator_spi: header.initiator_spi,
             responder_spi,
             initiator_nonce: nonce.0.clone(),
-            responder_nonce: own_nonce.clone(),
+            responder_nonce: local_nonce.clone(),
         };
-        let schedule = KeySchedule::new(Role::Responder, suite, opening, &shared)
-            .map_err(|_| Refused::no_proposal())?;
+        let schedule = KeySchedule::new(Role::Responder, suite, init_params, &shared)
+            .map_err(|_| SaInitRejection::no_proposal())?;
 
-        let found = nat::detect(header, arrival.local, arrival.remote, &request.notifies);
-        let peer = Peer {
+        let detection = nat::detect(
+            header,
+            reply_path.local,
+            reply_path.remote,
+            &request.notifies,
+        );
+        let peer = PeerInfo {
             fragmentation: request.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
-            ours: self.config.private_extensions && request.is_ours(),
-            hashes: request.hashes(),
-            behind_nat: found.peer,
-            nat: found.any(),
+            is_getvpn: self.config.private_extensions && request.has_getvpn_vendor_id(),
+            hashes: request.signature_hashes(),
+            behind_nat: detection.peer_behind_nat,
+            nat_detected: detection.nat_detected(),
         };
         let mut payloads = vec![
             Payload::SecurityAssociation(SecurityAssociation {
-                proposals: vec![answer],
+                proposals: vec![selected],
             }),
             Payload::KeyExchange(KeyExchange {
                 method: suite.method,
                 data: public_value,
             }),
-            Payload::Nonce(Nonce(own_nonce)),
+            Payload::Nonce(Nonce(local_nonce)),
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
-            let (spi, local, remote) = (header.initiator_spi, arrival.local, arrival.remote);
+            let (spi, local, remote) = (header.initiator_spi, reply_path.local, reply_path.remote);
             payloads.extend(nat::notifications(spi, responder_spi, local, remote));
         }
         if peer.fragmentation {
@@ -138,7 +148,7 @@ impl Responder {
                 NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
             ));
         }
-        if suite.additional.is_some() {
+        if suite.additional_method.is_some() {
             payloads.push(Payload::notification(
                 NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
             ));
@@ -154,19 +164,19 @@ impl Responder {
                 credentials.certificate_request(),
             ));
         }
-        if peer.ours {
-            payloads.push(Payload::VendorId(VendorId::ours()));
+        if peer.is_getvpn {
+            payloads.push(Payload::VendorId(VendorId::getvpn()));
         }
         let response_header = Header {
             responder_spi,
             flags: Flags::new(false, true),
             ..*header
         };
-        let response =
-            write_clear(&response_header, &payloads).map_err(|_| Refused::no_proposal())?;
+        let response = write_unencrypted(&response_header, &payloads)
+            .map_err(|_| SaInitRejection::no_proposal())?;
 
         if let Some(oldest) = evicted {
-            self.forget(oldest);
+            self.remove_sa(oldest);
         }
         let serial = self.next_serial;
         self.next_serial += 1;
@@ -174,14 +184,15 @@ impl Responder {
             request: datagram.to_vec(),
             response: response.clone(),
         };
-        let (now, config) = (turn.now, &self.config);
-        let sa = IkeSa::new(now, config, serial, arrival, peer, schedule, transcript);
-        self.half_open.insert(turn.now, arrival.remote.ip(), serial);
+        let (now, config) = (cx.now, &self.config);
+        let sa = IkeSa::new(now, config, serial, reply_path, peer, schedule, transcript);
+        self.half_open
+            .insert(cx.now, reply_path.remote.ip(), serial);
         self.by_spi.insert(responder_spi, serial);
-        self.by_opening
-            .insert((arrival.remote, header.initiator_spi), serial);
-        self.put(sa);
-        self.transmit(arrival, vec![response]);
+        self.by_sa_init
+            .insert((reply_path.remote, header.initiator_spi), serial);
+        self.insert_sa(sa);
+        self.transmit(reply_path, vec![response]);
         Ok(())
     }
 
@@ -189,24 +200,24 @@ impl Responder {
     /// is allocated.
     fn check_cookie(
         &mut self,
-        turn: &mut Turn<'_>,
-        arrival: Arrival,
+        cx: &mut ExchangeContext<'_>,
+        reply_path: ReplyPath,
         header: &Header,
         request: &Payloads,
         nonce: &[u8],
-    ) -> Result<(), Refused> {
-        let (remote, spi) = (arrival.remote, header.initiator_spi);
+    ) -> Result<(), SaInitRejection> {
+        let (remote, spi) = (reply_path.remote, header.initiator_spi);
         let limits = &self.config.limits;
-        if !self.half_open.wants_cookie(remote.ip(), limits) {
+        if !self.half_open.requires_cookie(remote.ip(), limits) {
             return Ok(());
         }
-        self.cookies.rotate(turn.now, turn.entropy);
-        let shown = request.cookie.as_deref().unwrap_or_default();
-        if self.cookies.accepts(shown, nonce, remote, spi) {
+        self.cookies.rotate(cx.now, cx.entropy);
+        let received_cookie = request.cookie.as_deref().unwrap_or_default();
+        if self.cookies.verify(received_cookie, nonce, remote, spi) {
             return Ok(());
         }
-        let cookie = self.cookies.bake(nonce, remote, spi);
-        Err(Refused::retry(NotifyType::COOKIE, &cookie))
+        let cookie = self.cookies.generate(nonce, remote, spi);
+        Err(SaInitRejection::retry(NotifyType::COOKIE, &cookie))
     }
 
     /// Checks whether another IKE SA can be admitted, and returns the SA to evict for it, if any.
@@ -215,31 +226,43 @@ impl Responder {
     /// succeeds once capacity is free. At the registration limit, a source that holds more than
     /// half of the slots loses its oldest SA. Otherwise only stalled SAs are evicted, so that a
     /// burst of legitimate members can still finish.
-    fn make_room(&self, now: Instant, remote: SocketAddr) -> Result<Option<u64>, Refused> {
+    fn check_capacity(
+        &self,
+        now: Instant,
+        remote: SocketAddr,
+    ) -> Result<Option<u64>, SaInitRejection> {
         let limits = &self.config.limits;
-        if self.sas.len() >= limits.share(limits.ike_sas) {
-            return Err(Refused::silent(RejectReason::IkeSaLimit));
+        if self.sas.len() >= limits.apply_threshold(limits.max_ike_sas) {
+            return Err(SaInitRejection::silent(RejectReason::IkeSaLimit));
         }
-        let (most, per_source) = (limits.share(limits.half_open), limits.half_open_per_source);
-        match self.half_open.room(now, remote.ip(), most, per_source) {
-            Room::Free if self.under_way.len() >= limits.registrations => {
-                let half = (limits.registrations / 2).max(1);
-                let oldest = self.half_open.oldest_beyond(half, remote.ip());
-                let idle = || self.half_open.idle_of_busiest(now, remote.ip());
-                let full = || Refused::silent(RejectReason::RegistrationLimit);
+        let (max_half_open, per_source) = (
+            limits.apply_threshold(limits.max_half_open),
+            limits.max_half_open_per_source,
+        );
+        match self
+            .half_open
+            .check_capacity(now, remote.ip(), max_half_open, per_source)
+        {
+            HalfOpenCapacity::Free if self.in_progress.len() >= limits.max_registrations => {
+                let half = (limits.max_registrations / 2).max(1);
+                let oldest = self
+                    .half_open
+                    .oldest_of_source_over_limit(half, remote.ip());
+                let idle = || self.half_open.stalled_eviction_candidate(now, remote.ip());
+                let full = || SaInitRejection::silent(RejectReason::RegistrationLimit);
                 oldest.or_else(idle).map(Some).ok_or_else(full)
             }
-            Room::Free => Ok(None),
-            Room::Evict(oldest) => Ok(Some(oldest)),
-            Room::Full => Err(Refused::silent(RejectReason::HalfOpenLimit)),
+            HalfOpenCapacity::Free => Ok(None),
+            HalfOpenCapacity::Evict(oldest) => Ok(Some(oldest)),
+            HalfOpenCapacity::Full => Err(SaInitRejection::silent(RejectReason::HalfOpenLimit)),
         }
     }
 
-    fn fresh_spi(&self, turn: &mut Turn<'_>) -> IkeSpi {
+    fn generate_spi(&self, cx: &mut ExchangeContext<'_>) -> IkeSpi {
         loop {
-            let mut octets = [0; 8];
-            turn.entropy.fill(&mut octets);
-            let spi = IkeSpi(octets);
+            let mut bytes = [0; 8];
+            cx.entropy.fill(&mut bytes);
+            let spi = IkeSpi(bytes);
             if !spi.is_zero() && !self.by_spi.contains_key(&spi) {
                 return spi;
             }
@@ -247,25 +270,30 @@ impl Responder {
     }
 
     /// Sends an unencrypted response with one notification and the request's SPIs.
-    pub(super) fn answer_in_clear(&mut self, arrival: Arrival, request: &Header, notify: Notify) {
+    pub(super) fn send_unencrypted_notify(
+        &mut self,
+        reply_path: ReplyPath,
+        request: &Header,
+        notify: Notify,
+    ) {
         let header = Header {
             flags: Flags::new(false, true),
             ..*request
         };
-        if let Ok(answer) = write_clear(&header, &[Payload::Notify(notify)]) {
-            self.transmit(arrival, vec![answer]);
+        if let Ok(response) = write_unencrypted(&header, &[Payload::Notify(notify)]) {
+            self.transmit(reply_path, vec![response]);
         }
     }
 }
 
 /// The rejection of an IKE_SA_INIT request: an optional notification to send and an optional reason
 /// to report.
-struct Refused {
+struct SaInitRejection {
     notify: Option<Notify>,
     reason: Option<RejectReason>,
 }
 
-impl Refused {
+impl SaInitRejection {
     fn new(notify_type: NotifyType, reason: RejectReason) -> Self {
         Self {
             notify: Some(Notify::empty(notify_type)),
@@ -301,7 +329,7 @@ impl Refused {
 
     fn malformed(error: ParseError) -> Self {
         Self {
-            notify: Some(Notify::malformed(error)),
+            notify: Some(Notify::from_parse_error(error)),
             reason: Some(RejectReason::Malformed(error)),
         }
     }

@@ -17,10 +17,10 @@
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::ts::{AddressRange, PortRange};
-use super::writer::{Writer, at_most};
+use super::writer::{Writer, check_limit};
 
 /// Maximum number of entries in an access list.
-pub const MOST_ENTRIES: usize = 2048;
+pub const MAX_ENTRIES: usize = 2048;
 
 /// The action for packets that match an access list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -66,8 +66,8 @@ impl AccessList {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut entries = Vec::new();
         while !reader.is_empty() {
-            if entries.len() == MOST_ENTRIES {
-                return Err(reader.field("access list entries").too_many(MOST_ENTRIES));
+            if entries.len() == MAX_ENTRIES {
+                return Err(reader.field("access list entries").too_many(MAX_ENTRIES));
             }
             entries.push(AccessEntry::parse(reader)?);
         }
@@ -79,7 +79,7 @@ impl AccessList {
     /// # Errors
     /// [`WriteError`] if there are too many entries or an entry mixes address families.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        at_most("access list entries", MOST_ENTRIES, self.entries.len())?;
+        check_limit("access list entries", MAX_ENTRIES, self.entries.len())?;
         self.entries
             .iter()
             .try_for_each(|entry| entry.write(writer))

@@ -78,8 +78,10 @@ impl Attribute {
         }
     }
 
-    pub(crate) fn write_all(all: &[Self], writer: &mut Writer) -> Result<(), WriteError> {
-        all.iter().try_for_each(|attribute| attribute.write(writer))
+    pub(crate) fn write_all(attributes: &[Self], writer: &mut Writer) -> Result<(), WriteError> {
+        attributes
+            .iter()
+            .try_for_each(|attribute| attribute.write(writer))
     }
 }
 

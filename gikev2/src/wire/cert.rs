@@ -21,7 +21,7 @@ pub struct CertificateRequest {
     pub encoding: CertificateEncoding,
     /// For X.509, the concatenated SHA-1 hashes of each trusted CA's SubjectPublicKeyInfo. May be
     /// empty.
-    pub authorities: Vec<u8>,
+    pub ca_hashes: Vec<u8>,
 }
 
 impl Certificate {
@@ -50,12 +50,12 @@ impl CertificateRequest {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         Ok(Self {
             encoding: CertificateEncoding(reader.u8("certificate request encoding")?),
-            authorities: reader.take_rest().to_vec(),
+            ca_hashes: reader.take_rest().to_vec(),
         })
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.u8(self.encoding.0);
-        writer.bytes(&self.authorities);
+        writer.bytes(&self.ca_hashes);
     }
 }

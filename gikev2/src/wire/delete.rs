@@ -7,7 +7,7 @@ use super::spi::{RekeySpi, Spi};
 use super::writer::{Writer, length_u16};
 
 /// Maximum number of SPIs in a Delete payload.
-const MOST_SPIS: usize = 1024;
+const MAX_SPIS: usize = 1024;
 
 /// A Delete payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum Delete {
 
 impl Delete {
     /// Creates a Delete for all ESP SAs of the group.
-    pub fn all_data() -> Self {
+    pub fn all_data_sas() -> Self {
         Self::Data {
             protocol: ProtocolId::ESP,
             spis: vec![Spi::ZERO],
@@ -61,8 +61,8 @@ impl Delete {
             let expected = "none for an IKE SA, at least one otherwise";
             return Err(count_field.wrong_length(expected, count));
         }
-        if count > MOST_SPIS {
-            return Err(reader.field("deleted SPIs").too_many(MOST_SPIS));
+        if count > MAX_SPIS {
+            return Err(reader.field("deleted SPIs").too_many(MAX_SPIS));
         }
         match protocol {
             ProtocolId::IKE => Ok(Self::IkeSa),

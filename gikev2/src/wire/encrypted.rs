@@ -27,10 +27,10 @@ pub struct EncryptedPayload<'a> {
 }
 
 /// Rejects a body that is too short for the IV, Pad Length and ICV.
-pub(crate) fn check_body(body: &[u8], offset: usize) -> Result<(), ParseError> {
+pub(crate) fn check_body_length(body: &[u8], offset: usize) -> Result<(), ParseError> {
     if body.len() > IV_LENGTH + INTEGRITY_CHECK_LENGTH {
         return Ok(());
     }
-    let field = Field::at("encrypted payload", offset);
+    let field = Field::new("encrypted payload", offset);
     Err(field.wrong_length("at least IV, Pad Length and ICV", body.len()))
 }

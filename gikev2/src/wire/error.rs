@@ -91,7 +91,7 @@ pub struct Field {
 
 impl Field {
     /// Creates a reference to the field `name` at `offset`.
-    pub fn at(name: &'static str, offset: usize) -> Self {
+    pub fn new(name: &'static str, offset: usize) -> Self {
         Self { name, offset }
     }
 

@@ -7,11 +7,12 @@ use super::reader::Reader;
 use super::registry::PayloadType;
 
 /// Combined length in bytes of the Fragment Number and Total Fragments fields.
-pub(crate) const NUMBERS_LENGTH: usize = 4;
+pub(crate) const FRAGMENT_NUMBERS_LENGTH: usize = 4;
 
 /// Overhead of a fragment message in bytes: IKE header, SKF header, fragment numbers, IV, Pad
 /// Length and ICV.
-pub const FRAGMENT_MESSAGE_OVERHEAD: usize = HEADER_LENGTH + ENCRYPTED_OVERHEAD + NUMBERS_LENGTH;
+pub const FRAGMENT_MESSAGE_OVERHEAD: usize =
+    HEADER_LENGTH + ENCRYPTED_OVERHEAD + FRAGMENT_NUMBERS_LENGTH;
 
 /// The position of a fragment within its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +39,7 @@ pub struct EncryptedFragment<'a> {
 }
 
 /// Reads Fragment Number and Total Fragments.
-pub(crate) fn parse_numbers(reader: &mut Reader<'_>) -> Result<FragmentNumber, ParseError> {
+pub(crate) fn parse_fragment_number(reader: &mut Reader<'_>) -> Result<FragmentNumber, ParseError> {
     let field = reader.field("fragment number");
     let number = reader.u16(field.name)?;
     let total = reader.u16("total fragments")?;

@@ -4,7 +4,7 @@ use super::error::{Field, ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::{ExchangeType, PayloadType};
 use super::spi::{IkeSpi, RekeySpi};
-use super::writer::at_most;
+use super::writer::check_limit;
 
 /// Length of the IKE header in bytes.
 pub const HEADER_LENGTH: usize = 28;
@@ -80,7 +80,7 @@ impl Header {
         let next_payload = PayloadType(reader.u8("next payload")?);
         let version = reader.u8("version")?;
         if version >> 4 != VERSION >> 4 {
-            return Err(Field::at("version", 17).invalid("major version 2", version));
+            return Err(Field::new("version", 17).invalid("major version 2", version));
         }
         let exchange = ExchangeType(reader.u8("exchange type")?);
         let flags = Flags(reader.u8("flags")?);
@@ -101,15 +101,15 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] if the length does not fit in 32 bits.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        at_most("length of the message", u32::MAX as usize, length)?;
-        let mut octets = [0; HEADER_LENGTH];
-        octets[..8].copy_from_slice(&self.initiator_spi.0);
-        octets[8..16].copy_from_slice(&self.responder_spi.0);
+        check_limit("length of the message", u32::MAX as usize, length)?;
+        let mut bytes = [0; HEADER_LENGTH];
+        bytes[..8].copy_from_slice(&self.initiator_spi.0);
+        bytes[8..16].copy_from_slice(&self.responder_spi.0);
         let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags.0];
-        octets[16..20].copy_from_slice(&kind);
-        octets[20..24].copy_from_slice(&self.message_id.to_be_bytes());
-        octets[24..].copy_from_slice(&(length as u32).to_be_bytes());
-        Ok(octets)
+        bytes[16..20].copy_from_slice(&kind);
+        bytes[20..24].copy_from_slice(&self.message_id.to_be_bytes());
+        bytes[24..].copy_from_slice(&(length as u32).to_be_bytes());
+        Ok(bytes)
     }
 }
 

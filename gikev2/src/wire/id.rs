@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::IdType;
-use super::writer::{Writer, at_most};
+use super::writer::{Writer, check_limit};
 
 /// Maximum length of identification data in bytes. Distinguished names are the longest type in use.
-pub const LONGEST_IDENTIFICATION: usize = 1024;
+pub const MAX_IDENTIFICATION_LEN: usize = 1024;
 
 /// An IKE identity. Two identities are equal if their types and bytes are identical.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -28,7 +28,7 @@ impl Identification {
     }
 
     /// Creates an ID_RFC822_ADDR (email address) identity.
-    pub fn mail(address: &str) -> Self {
+    pub fn email(address: &str) -> Self {
         Self::new(IdType::RFC822_ADDRESS, address.as_bytes())
     }
 
@@ -80,12 +80,12 @@ impl Identification {
     /// Returns the payload body: the ID type, three zero bytes and the data. This is IDi' or IDr'
     /// in RFC 7296 §2.15.
     pub fn body(&self) -> Vec<u8> {
-        self.body_with([0; 3])
+        self.body_with_reserved([0; 3])
     }
 
     /// Returns the payload body with the given reserved bytes, to reproduce exactly what a peer
     /// sent.
-    pub(crate) fn body_with(&self, reserved: [u8; 3]) -> Vec<u8> {
+    pub(crate) fn body_with_reserved(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
 
@@ -98,7 +98,7 @@ impl Identification {
         reader.take("identification reserved", 3)?;
         let field = reader.field("identification");
         let data = reader.take_rest();
-        if data.len() > LONGEST_IDENTIFICATION {
+        if data.len() > MAX_IDENTIFICATION_LEN {
             return Err(field.wrong_length("at most 1024", data.len()));
         }
         let length_fits = match id_type {
@@ -114,7 +114,7 @@ impl Identification {
     }
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        at_most("identification", LONGEST_IDENTIFICATION, self.data.len())?;
+        check_limit("identification", MAX_IDENTIFICATION_LEN, self.data.len())?;
         writer.bytes(&self.body());
         Ok(())
     }
@@ -130,13 +130,13 @@ impl fmt::Display for Identification {
         }
         match self.id_type {
             IdType::IPV4_ADDRESS => {
-                if let Ok(octets) = <[u8; 4]>::try_from(self.data.as_slice()) {
-                    return write!(formatter, "{name}:{}", Ipv4Addr::from(octets));
+                if let Ok(bytes) = <[u8; 4]>::try_from(self.data.as_slice()) {
+                    return write!(formatter, "{name}:{}", Ipv4Addr::from(bytes));
                 }
             }
             IdType::IPV6_ADDRESS => {
-                if let Ok(octets) = <[u8; 16]>::try_from(self.data.as_slice()) {
-                    return write!(formatter, "{name}:{}", Ipv6Addr::from(octets));
+                if let Ok(bytes) = <[u8; 16]>::try_from(self.data.as_slice()) {
+                    return write!(formatter, "{name}:{}", Ipv6Addr::from(bytes));
                 }
             }
             IdType::FQDN | IdType::RFC822_ADDRESS | IdType::KEY_ID
@@ -149,6 +149,6 @@ impl fmt::Display for Identification {
         write!(formatter, "{name}:0x")?;
         self.data
             .iter()
-            .try_for_each(|octet| write!(formatter, "{octet:02x}"))
+            .try_for_each(|byte| write!(formatter, "{byte:02x}"))
     }
 }

@@ -7,7 +7,7 @@ use super::registry::IdType;
 
 /// Returns whether the identity is valid in IDg. RFC 5374 §4.1.3.3 requires 4 to 255 bytes for a
 /// KEY_ID, and RFC 9838 §4.2 does not expect the two ASN.1 types.
-pub fn names_a_group(identification: &Identification) -> bool {
+pub fn is_valid_group_id(identification: &Identification) -> bool {
     match identification.id_type {
         IdType::KEY_ID => (4..=255).contains(&identification.data.len()),
         IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS => true,

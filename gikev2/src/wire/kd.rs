@@ -10,14 +10,14 @@ use super::spi::{RekeySpi, Spi};
 use super::writer::Writer;
 
 /// Maximum number of key bags in a KD payload.
-pub const MOST_BAGS: usize = 512;
+pub const MAX_KEY_BAGS: usize = 512;
 /// Maximum number of attributes in a key bag. An LKH rekey needs one WRAP_KEY per subtree.
-pub const MOST_KEYS: usize = 4096;
+pub const MAX_KEYS_PER_BAG: usize = 4096;
 /// Valid lengths of a wrapped key in bytes: the RFC 5649 output for keys of up to 256 bytes
 /// (RFC 9838 §4.4.2.1.2).
-const WRAPPED_LENGTHS: std::ops::RangeInclusive<usize> = 16..=264;
+const WRAPPED_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 16..=264;
 /// Maximum length of an AUTH_KEY in bytes. An 8192-bit RSA key needs about 1060.
-const LONGEST_AUTH_KEY: usize = 2048;
+const MAX_AUTH_KEY_LEN: usize = 2048;
 
 /// The KD payload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl WrappedKey {
         let kwk_id = reader.u32("KWK ID")?;
         let field = reader.field("encrypted key");
         let encrypted = reader.take_rest();
-        if !WRAPPED_LENGTHS.contains(&encrypted.len()) || !encrypted.len().is_multiple_of(8) {
+        if !WRAPPED_KEY_LEN_RANGE.contains(&encrypted.len()) || !encrypted.len().is_multiple_of(8) {
             let expected = "a multiple of 8 from 16 to 264";
             return Err(field.wrong_length(expected, encrypted.len()));
         }
@@ -147,15 +147,15 @@ impl KeyDownload {
         let mut download = Self::default();
         while !reader.is_empty() {
             let offset = reader.offset();
-            if download.bags.len() == MOST_BAGS {
-                return Err(Field::at("key bags", offset).too_many(MOST_BAGS));
+            if download.bags.len() == MAX_KEY_BAGS {
+                return Err(Field::new("key bags", offset).too_many(MAX_KEY_BAGS));
             }
             let protocol = ProtocolId(reader.u8("key bag protocol")?);
             let spi_size = reader.u8("key bag SPI size")?;
             let mut body = reader.length_prefixed("key bag")?;
             let bag = if protocol == ProtocolId::NONE {
                 if download.member().is_some() {
-                    return Err(Field::at("Member Key Bag", offset).duplicate());
+                    return Err(Field::new("Member Key Bag", offset).duplicate());
                 }
                 KeyBag::Member(MemberKeyBag::parse(&mut body)?)
             } else {
@@ -163,7 +163,7 @@ impl KeyDownload {
                 parse_group_bag(protocol, &mut body, offset)?
             };
             if matches!(bag, KeyBag::Rekey(_)) && download.rekey().is_some() {
-                return Err(Field::at("Group Key Bag of the Rekey SA", offset).duplicate());
+                return Err(Field::new("Group Key Bag of the Rekey SA", offset).duplicate());
             }
             download.bags.push(bag);
         }
@@ -175,20 +175,20 @@ impl KeyDownload {
             match bag {
                 KeyBag::Rekey(bag) => {
                     let head = [ProtocolId::GIKE_UPDATE.0, 16];
-                    writer.structure("Group Key Bag", head, |writer| {
+                    writer.length_prefixed("Group Key Bag", head, |writer| {
                         writer.bytes(&bag.spi.0);
                         write_group_bag(writer, &bag.sa_keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Data(bag) => {
-                    writer.structure("Group Key Bag", [bag.protocol.0, 4], |writer| {
+                    writer.length_prefixed("Group Key Bag", [bag.protocol.0, 4], |writer| {
                         writer.u32(bag.spi.0);
                         let keys = std::slice::from_ref(&bag.sa_key);
                         write_group_bag(writer, keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Member(bag) => {
-                    writer.structure("Member Key Bag", [0, 0], |writer| bag.write(writer))?;
+                    writer.length_prefixed("Member Key Bag", [0, 0], |writer| bag.write(writer))?;
                 }
             }
         }
@@ -202,7 +202,7 @@ fn parse_group_bag(
     reader: &mut Reader<'_>,
     offset: usize,
 ) -> Result<KeyBag, ParseError> {
-    let missing = Field::at("SA_KEY", offset).missing();
+    let missing = Field::new("SA_KEY", offset).missing();
     if protocol == ProtocolId::GIKE_UPDATE {
         let spi = RekeySpi(reader.array("key bag SPI")?);
         let (sa_keys, unknown) = parse_sa_keys(reader)?;
@@ -219,7 +219,7 @@ fn parse_group_bag(
     let (mut sa_keys, unknown) = parse_sa_keys(reader)?;
     let sa_key = sa_keys.pop().ok_or(missing)?;
     if !sa_keys.is_empty() {
-        return Err(Field::at("SA_KEY of a data SA", offset).duplicate());
+        return Err(Field::new("SA_KEY of a data SA", offset).duplicate());
     }
     Ok(KeyBag::Data(DataKeyBag {
         protocol,
@@ -233,11 +233,11 @@ fn parse_group_bag(
 fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attribute>), ParseError> {
     let mut sa_keys = Vec::new();
     let mut unknown = Vec::new();
-    let mut attributes = AttributeReader::new(reader, MOST_KEYS);
-    while let Some(attribute) = attributes.next()? {
+    let mut attributes = AttributeReader::new(reader, MAX_KEYS_PER_BAG);
+    while let Some(attribute) = attributes.next_attribute()? {
         match GroupKeyBagAttributeType(attribute.attribute_type) {
             GroupKeyBagAttributeType::SA_KEY => {
-                let key = WrappedKey::parse(attribute.long("SA_KEY")?)?;
+                let key = WrappedKey::parse(attribute.long_value("SA_KEY")?)?;
                 if key.key_id != 0 {
                     let field = attribute.field("Key ID of an SA_KEY");
                     return Err(field.invalid("0", key.key_id));
@@ -268,11 +268,11 @@ fn write_group_bag(
 impl MemberKeyBag {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut bag = Self::default();
-        let mut attributes = AttributeReader::new(reader, MOST_KEYS);
-        while let Some(attribute) = attributes.next()? {
+        let mut attributes = AttributeReader::new(reader, MAX_KEYS_PER_BAG);
+        while let Some(attribute) = attributes.next_attribute()? {
             match MemberKeyBagAttributeType(attribute.attribute_type) {
                 MemberKeyBagAttributeType::WRAP_KEY => {
-                    let key = WrappedKey::parse(attribute.long("WRAP_KEY")?)?;
+                    let key = WrappedKey::parse(attribute.long_value("WRAP_KEY")?)?;
                     if key.key_id == 0 {
                         let field = attribute.field("Key ID of a WRAP_KEY");
                         return Err(field.invalid("not 0", key.key_id));
@@ -280,8 +280,8 @@ impl MemberKeyBag {
                     bag.wrap_keys.push(key);
                 }
                 MemberKeyBagAttributeType::AUTH_KEY => {
-                    let mut value = attribute.long("AUTH_KEY")?;
-                    if value.remaining() > LONGEST_AUTH_KEY {
+                    let mut value = attribute.long_value("AUTH_KEY")?;
+                    if value.remaining() > MAX_AUTH_KEY_LEN {
                         let field = value.field("AUTH_KEY");
                         return Err(field.wrong_length("at most 2048", value.remaining()));
                     }
@@ -315,7 +315,7 @@ impl MemberKeyBag {
 
 /// Parses a Sender-ID of one to four bytes. RFC 9838 §4.5.3.3 does not specify a fixed width.
 fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
-    let mut value = attribute.long("GM_SENDER_ID")?;
+    let mut value = attribute.long_value("GM_SENDER_ID")?;
     if !(1..=4).contains(&value.remaining()) {
         let field = value.field("GM_SENDER_ID");
         return Err(field.wrong_length("1 to 4", value.remaining()));
@@ -323,5 +323,5 @@ fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
     Ok(value
         .take_rest()
         .iter()
-        .fold(0, |sum, octet| (sum << 8) | u32::from(*octet)))
+        .fold(0, |sum, byte| (sum << 8) | u32::from(*byte)))
 }

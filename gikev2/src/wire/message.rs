@@ -1,11 +1,11 @@
 //! Complete IKE messages: the header, any unencrypted payloads, and an optional final encrypted
 //! payload.
 
-use super::encrypted::{EncryptedPayload, check_body};
+use super::encrypted::{EncryptedPayload, check_body_length};
 use super::error::{ParseError, WriteError};
-use super::fragment::{EncryptedFragment, parse_numbers};
+use super::fragment::{EncryptedFragment, parse_fragment_number};
 use super::header::{HEADER_LENGTH, Header};
-use super::payload::{Chain, Payload, walk};
+use super::payload::{Payload, PayloadChain, for_each_payload};
 use super::private::PrivateUse;
 use super::reader::Reader;
 use super::registry::PayloadType;
@@ -16,16 +16,16 @@ pub struct Message<'a> {
     /// The IKE header.
     pub header: Header,
     /// Unencrypted payloads, in order.
-    pub clear: Vec<Payload>,
+    pub unencrypted: Vec<Payload>,
     /// The SK or SKF payload, which is always last in the message.
-    pub protected: Option<Protected<'a>>,
+    pub protected: Option<ProtectedPayload<'a>>,
 }
 
 /// The encrypted payload at the end of a message.
 #[derive(Debug, Clone, Copy)]
-pub enum Protected<'a> {
+pub enum ProtectedPayload<'a> {
     /// An SK payload, which holds the complete inner payload chain.
-    Whole(EncryptedPayload<'a>),
+    Unfragmented(EncryptedPayload<'a>),
     /// An SKF payload, which holds one fragment of the inner payload chain.
     Fragment(EncryptedFragment<'a>),
 }
@@ -39,34 +39,34 @@ impl<'a> Message<'a> {
         let header = Header::parse(datagram)?;
         let mut reader = Reader::new(datagram);
         reader.take("IKE header", HEADER_LENGTH)?;
-        let mut clear = Vec::new();
+        let mut unencrypted = Vec::new();
         let mut protected = None;
-        walk(header.next_payload, reader, |mut step| {
-            let position = match step.payload_type {
+        for_each_payload(header.next_payload, reader, |mut raw| {
+            let position = match raw.payload_type {
                 PayloadType::ENCRYPTED => None,
-                PayloadType::ENCRYPTED_FRAGMENT => Some(parse_numbers(&mut step.body)?),
+                PayloadType::ENCRYPTED_FRAGMENT => Some(parse_fragment_number(&mut raw.body)?),
                 _ => {
                     // Unencrypted payloads have no private attributes, so the `PrivateUse` value
                     // does not matter.
-                    clear.extend(Payload::parse(step, PrivateUse::Ours)?);
+                    unencrypted.extend(Payload::parse(raw, PrivateUse::Getvpn)?);
                     return Ok(());
                 }
             };
-            let offset = step.body.offset();
-            let body = step.body.take_rest();
-            check_body(body, offset)?;
+            let offset = raw.body.offset();
+            let body = raw.body.take_rest();
+            check_body_length(body, offset)?;
             let associated_data = datagram.get(..offset).unwrap_or(datagram);
             protected = Some(match position {
-                Some(position) => Protected::Fragment(EncryptedFragment {
-                    first_inner: step.next,
-                    flags: step.flags,
+                Some(position) => ProtectedPayload::Fragment(EncryptedFragment {
+                    first_inner: raw.next,
+                    flags: raw.flags,
                     position,
                     associated_data,
                     body,
                 }),
-                None => Protected::Whole(EncryptedPayload {
-                    first_inner: step.next,
-                    flags: step.flags,
+                None => ProtectedPayload::Unfragmented(EncryptedPayload {
+                    first_inner: raw.next,
+                    flags: raw.flags,
                     associated_data,
                     body,
                 }),
@@ -75,7 +75,7 @@ impl<'a> Message<'a> {
         })?;
         Ok(Self {
             header,
-            clear,
+            unencrypted,
             protected,
         })
     }
@@ -86,12 +86,12 @@ impl<'a> Message<'a> {
 ///
 /// # Errors
 /// A [`WriteError`] that identifies the field that cannot be encoded.
-pub fn write_clear(header: &Header, payloads: &[Payload]) -> Result<Vec<u8>, WriteError> {
-    let chain = Chain::write(payloads)?;
+pub fn write_unencrypted(header: &Header, payloads: &[Payload]) -> Result<Vec<u8>, WriteError> {
+    let chain = PayloadChain::write(payloads)?;
     let header = Header {
         next_payload: chain.first,
         ..*header
     };
-    let header = header.to_bytes(chain.octets.len().saturating_add(HEADER_LENGTH))?;
-    Ok([&header[..], &chain.octets].concat())
+    let header = header.to_bytes(chain.bytes.len().saturating_add(HEADER_LENGTH))?;
+    Ok([&header[..], &chain.bytes].concat())
 }

@@ -41,7 +41,7 @@ impl Notify {
     }
 
     /// Creates the error notification for a request that failed to parse.
-    pub(crate) fn malformed(error: ParseError) -> Self {
+    pub(crate) fn from_parse_error(error: ParseError) -> Self {
         match error {
             ParseError::UnsupportedCriticalPayload { payload_type } => {
                 Self::unsupported_critical_payload(payload_type)

@@ -21,16 +21,16 @@ use super::registry::{NotifyType, PayloadType};
 use super::sa::SecurityAssociation;
 use super::ts::{self, TrafficSelector};
 use super::vendor_id::VendorId;
-use super::writer::{Writer, at_most};
+use super::writer::{Writer, check_limit};
 
 /// Length of the generic payload header in bytes.
 pub const PAYLOAD_HEADER_LENGTH: usize = 4;
 
 /// Maximum number of payloads in a chain.
-pub const MOST_PAYLOADS: usize = 128;
+pub const MAX_PAYLOADS: usize = 128;
 
 /// Critical bit of the second byte of the generic header.
-const CRITICAL: u8 = 0x80;
+const CRITICAL_BIT: u8 = 0x80;
 
 /// A supported payload. Unknown payloads are skipped, unless they are critical, in which case the
 /// message is rejected.
@@ -73,39 +73,39 @@ pub enum Payload {
 /// An encoded plaintext payload chain and the type of its first payload. Zeroized on drop, because
 /// it may hold wrapped keys and identities.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Chain {
+pub struct PayloadChain {
     /// Type of the first payload, or [`PayloadType::NONE`] if the chain is empty.
     pub first: PayloadType,
     /// The payloads with their generic headers.
-    pub octets: Zeroizing<Vec<u8>>,
+    pub bytes: Zeroizing<Vec<u8>>,
 }
 
-impl std::fmt::Debug for Chain {
+impl std::fmt::Debug for PayloadChain {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Chain")
             .field("first", &self.first)
-            .field("length", &self.octets.len())
+            .field("length", &self.bytes.len())
             .finish()
     }
 }
 
-impl Chain {
+impl PayloadChain {
     /// Encodes `payloads` in order. The critical bit is never set, because every conforming peer
     /// knows these payload types.
     ///
     /// # Errors
     /// A [`WriteError`] that identifies the field that cannot be encoded.
     pub fn write(payloads: &[Payload]) -> Result<Self, WriteError> {
-        at_most("payloads", MOST_PAYLOADS, payloads.len())?;
+        check_limit("payloads", MAX_PAYLOADS, payloads.len())?;
         let mut writer = Writer::new();
         for (index, payload) in payloads.iter().enumerate() {
-            let next = first_type(payloads.get(index + 1..).unwrap_or_default());
-            writer.structure("payload", [next.0, 0], |writer| payload.write(writer))?;
+            let next = first_payload_type(payloads.get(index + 1..).unwrap_or_default());
+            writer.length_prefixed("payload", [next.0, 0], |writer| payload.write(writer))?;
         }
         Ok(Self {
-            first: first_type(payloads),
-            octets: writer.finish(),
+            first: first_payload_type(payloads),
+            bytes: writer.finish(),
         })
     }
 
@@ -114,17 +114,17 @@ impl Chain {
     /// # Errors
     /// [`ParseError`], for example for an unknown critical payload.
     pub fn parse(&self) -> Result<Vec<Payload>, ParseError> {
-        self.parse_from(PrivateUse::Ours)
+        self.parse_with_private_use(PrivateUse::Getvpn)
     }
 
     /// Parses the payloads, interpreting private-use numbers according to `private`.
     ///
     /// # Errors
     /// [`ParseError`], as for [`Self::parse`].
-    pub fn parse_from(&self, private: PrivateUse) -> Result<Vec<Payload>, ParseError> {
+    pub fn parse_with_private_use(&self, private: PrivateUse) -> Result<Vec<Payload>, ParseError> {
         let mut payloads = Vec::new();
-        walk(self.first, Reader::new(&self.octets), |step| {
-            payloads.extend(Payload::parse(step, private)?);
+        for_each_payload(self.first, Reader::new(&self.bytes), |raw| {
+            payloads.extend(Payload::parse(raw, private)?);
             Ok(())
         })?;
         Ok(payloads)
@@ -132,12 +132,12 @@ impl Chain {
 
     /// Returns the three reserved bytes of the given ID payload as they were sent. They have no
     /// meaning, but AUTH covers them (RFC 7296 §2.15).
-    pub(crate) fn reserved_of(&self, identification: PayloadType) -> [u8; 3] {
+    pub(crate) fn id_reserved_bytes(&self, identification: PayloadType) -> [u8; 3] {
         let mut found = [0; 3];
         // Ignore errors, because a malformed chain was already rejected during parsing.
-        let _ = walk(self.first, Reader::new(&self.octets), |mut step| {
-            if step.payload_type == identification
-                && let [_, a, b, c, ..] = step.body.take_rest()
+        let _ = for_each_payload(self.first, Reader::new(&self.bytes), |mut raw| {
+            if raw.payload_type == identification
+                && let [_, a, b, c, ..] = raw.body.take_rest()
             {
                 found = [*a, *b, *c];
             }
@@ -155,15 +155,15 @@ impl Chain {
     pub fn signature_range(&self) -> Result<Option<Range<usize>>, ParseError> {
         let mut found = None;
         let mut seen = false;
-        walk(self.first, Reader::new(&self.octets), |step| {
-            if step.payload_type != PayloadType::AUTHENTICATION {
+        for_each_payload(self.first, Reader::new(&self.bytes), |raw| {
+            if raw.payload_type != PayloadType::AUTHENTICATION {
                 return Ok(());
             }
             if seen {
-                return Err(step.body.field("AUTH payload").duplicate());
+                return Err(raw.body.field("AUTH payload").duplicate());
             }
             seen = true;
-            let mut body = step.body;
+            let mut body = raw.body;
             let end = body.offset().saturating_add(body.remaining());
             if let Authentication::Signature { signature, .. } = Authentication::parse(&mut body)? {
                 found = Some(end.saturating_sub(signature.len())..end);
@@ -175,7 +175,7 @@ impl Chain {
 }
 
 /// A payload whose body has not been parsed yet.
-pub(crate) struct Step<'a> {
+pub(crate) struct RawPayload<'a> {
     pub(crate) payload_type: PayloadType,
     /// Type of the next payload. For SK and SKF, this is the type of the first inner payload.
     pub(crate) next: PayloadType,
@@ -185,22 +185,22 @@ pub(crate) struct Step<'a> {
 }
 
 /// Calls `visit` for each payload in the chain. An SK or SKF payload terminates the chain.
-pub(crate) fn walk<'a>(
+pub(crate) fn for_each_payload<'a>(
     first: PayloadType,
     mut reader: Reader<'a>,
-    mut visit: impl FnMut(Step<'a>) -> Result<(), ParseError>,
+    mut visit: impl FnMut(RawPayload<'a>) -> Result<(), ParseError>,
 ) -> Result<(), ParseError> {
     let mut payload_type = first;
     let mut count = 0;
     while payload_type != PayloadType::NONE {
-        if count == MOST_PAYLOADS {
-            return Err(reader.field("payloads").too_many(MOST_PAYLOADS));
+        if count == MAX_PAYLOADS {
+            return Err(reader.field("payloads").too_many(MAX_PAYLOADS));
         }
         count += 1;
         let next = PayloadType(reader.u8("next payload")?);
         let flags = reader.u8("payload flags")?;
         let body = reader.length_prefixed("payload")?;
-        visit(Step {
+        visit(RawPayload {
             payload_type,
             next,
             flags,
@@ -244,11 +244,11 @@ impl Payload {
 
     /// Parses a payload body. Returns `None` for an unknown, non-critical payload.
     pub(crate) fn parse(
-        mut step: Step<'_>,
+        mut raw: RawPayload<'_>,
         private: PrivateUse,
     ) -> Result<Option<Self>, ParseError> {
-        let body = &mut step.body;
-        let payload = match step.payload_type {
+        let body = &mut raw.body;
+        let payload = match raw.payload_type {
             PayloadType::SECURITY_ASSOCIATION => {
                 Self::SecurityAssociation(SecurityAssociation::parse(body)?)
             }
@@ -282,18 +282,18 @@ impl Payload {
             }
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
-                let (field, found) = (body.field("payload type"), step.payload_type.0);
+                let (field, found) = (body.field("payload type"), raw.payload_type.0);
                 return Err(field.invalid(
                     "a type other than SK or SKF inside an encrypted payload",
                     found,
                 ));
             }
-            payload_type if step.flags & CRITICAL != 0 => {
+            payload_type if raw.flags & CRITICAL_BIT != 0 => {
                 return Err(ParseError::UnsupportedCriticalPayload { payload_type });
             }
             _ => return Ok(None),
         };
-        step.body.finish("payload")?;
+        raw.body.finish("payload")?;
         Ok(Some(payload))
     }
 
@@ -323,7 +323,7 @@ impl Payload {
 }
 
 /// Returns the type of the first payload, for the preceding Next Payload field.
-fn first_type(payloads: &[Payload]) -> PayloadType {
+fn first_payload_type(payloads: &[Payload]) -> PayloadType {
     payloads
         .first()
         .map_or(PayloadType::NONE, Payload::payload_type)

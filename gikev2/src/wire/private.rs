@@ -29,23 +29,23 @@ pub const FIRST_PRIVATE_ATTRIBUTE: u16 = 16384;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrivateUse {
     /// Private-use numbers refer to the getvpn extensions.
-    Ours,
+    Getvpn,
     /// Private-use numbers belong to another vendor, so their meaning and format are unknown.
-    Foreign,
+    ThirdParty,
 }
 
 impl PrivateUse {
     /// Returns the interpretation for a peer, given whether it sent [`VENDOR_ID`].
-    pub fn of_peer(sent_vendor_id: bool) -> Self {
+    pub fn for_peer(sent_vendor_id: bool) -> Self {
         if sent_vendor_id {
-            Self::Ours
+            Self::Getvpn
         } else {
-            Self::Foreign
+            Self::ThirdParty
         }
     }
 
     /// Returns whether `attribute_type` is a third-party private attribute, which must be skipped.
-    pub(crate) fn hides(self, attribute_type: u16) -> bool {
-        self == Self::Foreign && attribute_type >= FIRST_PRIVATE_ATTRIBUTE
+    pub(crate) fn should_skip(self, attribute_type: u16) -> bool {
+        self == Self::ThirdParty && attribute_type >= FIRST_PRIVATE_ATTRIBUTE
     }
 }

@@ -13,11 +13,11 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader over `bytes`, with error offsets starting at 0.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self::at(bytes, 0)
+        Self::with_offset(bytes, 0)
     }
 
     /// Creates a reader over `bytes`, with error offsets starting at `offset`.
-    pub fn at(bytes: &'a [u8], offset: usize) -> Self {
+    pub fn with_offset(bytes: &'a [u8], offset: usize) -> Self {
         Self {
             rest: bytes,
             offset,
@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
 
     /// Returns a `Field` named `name` at the current offset, for error reporting.
     pub fn field(&self, name: &'static str) -> Field {
-        Field::at(name, self.offset)
+        Field::new(name, self.offset)
     }
 
     /// Returns the number of unread bytes.
@@ -74,9 +74,13 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`ParseError::Truncated`] if fewer bytes remain.
-    pub fn sub(&mut self, field: &'static str, length: usize) -> Result<Reader<'a>, ParseError> {
+    pub fn sub_reader(
+        &mut self,
+        field: &'static str,
+        length: usize,
+    ) -> Result<Reader<'a>, ParseError> {
         let offset = self.offset;
-        Ok(Reader::at(self.take(field, length)?, offset))
+        Ok(Reader::with_offset(self.take(field, length)?, offset))
     }
 
     /// Reads a fixed number of bytes.
@@ -84,9 +88,9 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`ParseError::Truncated`] when fewer remain.
     pub fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], ParseError> {
-        let mut octets = [0; N];
-        octets.copy_from_slice(self.take(field, N)?);
-        Ok(octets)
+        let mut bytes = [0; N];
+        bytes.copy_from_slice(self.take(field, N)?);
+        Ok(bytes)
     }
 
     /// Reads one byte.
@@ -125,7 +129,7 @@ impl<'a> Reader<'a> {
         let Some(length) = found.checked_sub(4) else {
             return Err(start.wrong_length("at least the structure's own header", found));
         };
-        self.sub(field, length)
+        self.sub_reader(field, length)
     }
 
     /// Checks that all bytes have been read.

@@ -10,11 +10,11 @@ use super::registry::{
 use super::writer::{Writer, length_u8};
 
 /// Maximum number of proposals in an SA payload.
-pub const MOST_PROPOSALS: usize = 32;
+pub const MAX_PROPOSALS: usize = 32;
 /// Maximum number of transforms in a proposal or policy.
-pub const MOST_TRANSFORMS: usize = 64;
+pub const MAX_TRANSFORMS: usize = 64;
 /// Maximum number of attributes in a transform.
-const MOST_TRANSFORM_ATTRIBUTES: usize = 8;
+const MAX_TRANSFORM_ATTRIBUTES: usize = 8;
 
 /// The Last Substruc value indicating that more proposals follow.
 const MORE_PROPOSALS: u8 = 2;
@@ -54,7 +54,10 @@ impl Proposal {
     }
 
     /// Returns the transforms of the given type.
-    pub fn of_type(&self, transform_type: TransformType) -> impl Iterator<Item = &Transform> {
+    pub fn transforms_of_type(
+        &self,
+        transform_type: TransformType,
+    ) -> impl Iterator<Item = &Transform> {
         self.transforms
             .iter()
             .filter(move |transform| transform.transform_type == transform_type)
@@ -150,18 +153,20 @@ impl Transform {
 
     /// Returns the Key Length attribute in bits, if present.
     pub fn key_length(&self) -> Option<u16> {
-        let wanted = TransformAttributeType::KEY_LENGTH.0;
+        let expected_type = TransformAttributeType::KEY_LENGTH.0;
         self.attributes.iter().find_map(|it| match it {
-            Attribute::Short { value, .. } if it.attribute_type() == wanted => Some(*value),
+            Attribute::Short { value, .. } if it.attribute_type() == expected_type => Some(*value),
             _ => None,
         })
     }
 
     /// Returns the DER Signature Algorithm Identifier attribute, if present.
     pub fn signature_algorithm(&self) -> Option<&[u8]> {
-        let wanted = TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0;
+        let expected_type = TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0;
         self.attributes.iter().find_map(|it| match it {
-            Attribute::Long { value, .. } if it.attribute_type() == wanted => Some(&value[..]),
+            Attribute::Long { value, .. } if it.attribute_type() == expected_type => {
+                Some(&value[..])
+            }
             _ => None,
         })
     }
@@ -185,9 +190,9 @@ impl Transform {
         let id = reader.u16("transform ID")?;
         let mut attributes = Vec::new();
         while !reader.is_empty() {
-            if attributes.len() == MOST_TRANSFORM_ATTRIBUTES {
+            if attributes.len() == MAX_TRANSFORM_ATTRIBUTES {
                 let field = reader.field("transform attributes");
-                return Err(field.too_many(MOST_TRANSFORM_ATTRIBUTES));
+                return Err(field.too_many(MAX_TRANSFORM_ATTRIBUTES));
             }
             attributes.push(Attribute::parse(reader)?);
         }
@@ -200,7 +205,7 @@ impl Transform {
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
         let more = if last { 0 } else { MORE_TRANSFORMS };
-        writer.structure("transform", [more, 0], |writer| {
+        writer.length_prefixed("transform", [more, 0], |writer| {
             writer.u8(self.transform_type.0);
             writer.u8(0);
             writer.u16(self.id);
@@ -214,8 +219,8 @@ impl Transform {
 pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>, ParseError> {
     let mut transforms = Vec::new();
     loop {
-        if transforms.len() == MOST_TRANSFORMS {
-            return Err(reader.field("transforms").too_many(MOST_TRANSFORMS));
+        if transforms.len() == MAX_TRANSFORMS {
+            return Err(reader.field("transforms").too_many(MAX_TRANSFORMS));
         }
         let field = reader.field("transform last substructure");
         let last = reader.u8(field.name)?;
@@ -249,8 +254,8 @@ impl SecurityAssociation {
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut proposals = Vec::new();
         loop {
-            if proposals.len() == MOST_PROPOSALS {
-                return Err(reader.field("proposals").too_many(MOST_PROPOSALS));
+            if proposals.len() == MAX_PROPOSALS {
+                return Err(reader.field("proposals").too_many(MAX_PROPOSALS));
             }
             let field = reader.field("proposal last substructure");
             let last = reader.u8(field.name)?;
@@ -307,7 +312,7 @@ impl Proposal {
         let more = if last { 0 } else { MORE_PROPOSALS };
         let spi_size = length_u8("proposal SPI", self.spi.len())?;
         let count = length_u8("number of transforms", self.transforms.len())?;
-        writer.structure("proposal", [more, 0], |writer| {
+        writer.length_prefixed("proposal", [more, 0], |writer| {
             writer.bytes(&[self.number, self.protocol.0, spi_size, count]);
             writer.bytes(&self.spi);
             if self.transforms.is_empty() {

@@ -34,24 +34,24 @@ impl RekeySpi {
 
     /// Concatenates the header's initiator and responder SPI fields.
     pub fn from_halves(initiator: IkeSpi, responder: IkeSpi) -> Self {
-        let mut octets = [0; 16];
-        octets[..8].copy_from_slice(&initiator.0);
-        octets[8..].copy_from_slice(&responder.0);
-        Self(octets)
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&initiator.0);
+        bytes[8..].copy_from_slice(&responder.0);
+        Self(bytes)
     }
 
     /// Returns the first eight bytes, used as the header's initiator SPI.
     pub fn initiator_half(self) -> IkeSpi {
-        let mut octets = [0; 8];
-        octets.copy_from_slice(&self.0[..8]);
-        IkeSpi(octets)
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&self.0[..8]);
+        IkeSpi(bytes)
     }
 
     /// Returns the last eight bytes, used as the header's responder SPI.
     pub fn responder_half(self) -> IkeSpi {
-        let mut octets = [0; 8];
-        octets.copy_from_slice(&self.0[8..]);
-        IkeSpi(octets)
+        let mut bytes = [0; 8];
+        bytes.copy_from_slice(&self.0[8..]);
+        IkeSpi(bytes)
     }
 }
 
@@ -70,7 +70,7 @@ impl Spi {
     pub const ZERO: Self = Self(0);
 
     /// The lowest SPI that is not reserved (RFC 4303 §2.1).
-    pub const LOWEST: Self = Self(256);
+    pub const MIN_UNRESERVED: Self = Self(256);
 }
 
 impl fmt::Display for Spi {

@@ -44,7 +44,7 @@ impl AddressRange {
     }
 
     /// Creates a range that covers `network`.
-    pub fn network(network: IpNet) -> Self {
+    pub fn from_network(network: IpNet) -> Self {
         match network {
             IpNet::V4(network) => Self::V4(network.network(), network.broadcast()),
             IpNet::V6(network) => Self::V6(network.network(), network.broadcast()),
@@ -60,7 +60,7 @@ impl AddressRange {
     }
 
     /// Formats the range as `any`, a single address, a CIDR prefix, or `first-last`.
-    pub fn text(&self) -> String {
+    pub fn display_string(&self) -> String {
         match self.networks().as_slice() {
             _ if self.is_any() => "any".to_owned(),
             [single] if self.start() == self.end() => single.addr().to_string(),
@@ -110,7 +110,7 @@ impl AddressRange {
     }
 
     /// Returns whether the range contains any multicast address.
-    pub fn touches_multicast(&self) -> bool {
+    pub fn overlaps_multicast(&self) -> bool {
         match self {
             Self::V4(first, last) => first.octets()[0] <= 239 && last.octets()[0] >= 224,
             Self::V6(_, last) => last.is_multicast(),
@@ -138,7 +138,7 @@ impl AddressRange {
         ipv4: bool,
         field: &'static str,
     ) -> Result<Self, ParseError> {
-        let place = reader.field(field);
+        let location = reader.field(field);
         let (start, end) = if ipv4 {
             (
                 IpAddr::from(reader.array::<4>(field)?),
@@ -151,7 +151,7 @@ impl AddressRange {
             )
         };
         Self::new(start, end)
-            .ok_or_else(|| place.invalid("an address range with start <= end", 0_u8))
+            .ok_or_else(|| location.invalid("an address range with start <= end", 0_u8))
     }
 
     /// Encodes the start and end addresses.
@@ -206,14 +206,14 @@ impl PortRange {
 
     /// Parses the start and end ports. The start may exceed the end only for OPAQUE.
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let place = reader.field(field);
+        let location = reader.field(field);
         let range = Self {
             start: reader.u16(field)?,
             end: reader.u16(field)?,
         };
         if range.start > range.end && range != Self::OPAQUE {
             let expected = "a port range with start <= end";
-            return Err(place.invalid(expected, range.start));
+            return Err(location.invalid(expected, range.start));
         }
         Ok(range)
     }
@@ -239,7 +239,7 @@ pub struct TrafficSelector {
 
 impl TrafficSelector {
     /// Creates a selector that matches `addresses` with any protocol and port.
-    pub fn addresses(addresses: AddressRange) -> Self {
+    pub fn from_addresses(addresses: AddressRange) -> Self {
         Self {
             protocol: 0,
             ports: PortRange::ANY,
@@ -290,14 +290,14 @@ impl TrafficSelector {
 }
 
 /// Maximum number of selectors in a TSi or TSr payload.
-const MOST_SELECTORS: usize = 64;
+const MAX_SELECTORS: usize = 64;
 
 /// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
 pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
     let count = usize::from(reader.u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
-    if count > MOST_SELECTORS {
-        return Err(reader.field("traffic selectors").too_many(MOST_SELECTORS));
+    if count > MAX_SELECTORS {
+        return Err(reader.field("traffic selectors").too_many(MAX_SELECTORS));
     }
     (0..count).map(|_| TrafficSelector::parse(reader)).collect()
 }

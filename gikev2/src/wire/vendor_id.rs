@@ -10,12 +10,12 @@ pub struct VendorId(pub Vec<u8>);
 
 impl VendorId {
     /// Returns the getvpn Vendor ID, [`private::VENDOR_ID`].
-    pub fn ours() -> Self {
+    pub fn getvpn() -> Self {
         Self(private::VENDOR_ID.to_vec())
     }
 
     /// Returns whether this is the getvpn Vendor ID, which announces the private extensions.
-    pub fn is_ours(&self) -> bool {
+    pub fn is_getvpn(&self) -> bool {
         self.0 == private::VENDOR_ID
     }
 

@@ -12,7 +12,7 @@ pub const SHORT_FORM: u16 = 0x8000;
 /// An output buffer whose memory is zeroized on reallocation and on drop.
 #[derive(Default)]
 pub struct Writer {
-    octets: Zeroizing<Vec<u8>>,
+    buffer: Zeroizing<Vec<u8>>,
 }
 
 impl Writer {
@@ -23,22 +23,22 @@ impl Writer {
 
     /// Appends raw bytes.
     #[inline]
-    pub fn bytes(&mut self, octets: &[u8]) {
-        if octets.len() > self.octets.capacity() - self.octets.len() {
-            self.grow(octets.len());
+    pub fn bytes(&mut self, bytes: &[u8]) {
+        if bytes.len() > self.buffer.capacity() - self.buffer.len() {
+            self.grow(bytes.len());
         }
-        self.octets.extend_from_slice(octets);
+        self.buffer.extend_from_slice(bytes);
     }
 
     /// Reallocates the buffer manually, because `Vec` would free the old allocation without
     /// zeroizing it.
     #[cold]
-    fn grow(&mut self, more: usize) {
-        let needed = self.octets.len().saturating_add(more);
-        let doubled = self.octets.capacity().saturating_mul(2);
+    fn grow(&mut self, additional: usize) {
+        let needed = self.buffer.len().saturating_add(additional);
+        let doubled = self.buffer.capacity().saturating_mul(2);
         let mut larger = Zeroizing::new(Vec::with_capacity(needed.max(doubled).max(256)));
-        larger.extend_from_slice(&self.octets);
-        self.octets = larger;
+        larger.extend_from_slice(&self.buffer);
+        self.buffer = larger;
     }
 
     /// Appends one byte.
@@ -78,36 +78,39 @@ impl Writer {
     ///
     /// # Errors
     /// [`WriteError::TooLong`] if the length does not fit, or any error from `content`.
-    pub fn structure(
+    pub fn length_prefixed(
         &mut self,
         field: &'static str,
         head: [u8; 2],
         content: impl FnOnce(&mut Self) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
-        let start = self.octets.len();
+        let start = self.buffer.len();
         self.bytes(&head);
         self.u16(0);
         content(self)?;
-        let length = length_u16(field, self.octets.len() - start)?;
+        let length = length_u16(field, self.buffer.len() - start)?;
         self.overwrite(start + 2, &length.to_be_bytes());
         Ok(())
     }
 
     /// Overwrites already written data at `offset`. Does nothing if the range is out of bounds.
-    pub fn overwrite(&mut self, at: usize, octets: &[u8]) {
-        if let Some(written) = self.octets.get_mut(at..at.saturating_add(octets.len())) {
-            written.copy_from_slice(octets);
+    pub fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
+        if let Some(written) = self
+            .buffer
+            .get_mut(offset..offset.saturating_add(bytes.len()))
+        {
+            written.copy_from_slice(bytes);
         }
     }
 
     /// Returns the bytes written so far.
-    pub fn octets(&self) -> &[u8] {
-        &self.octets
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.buffer
     }
 
     /// Consumes the writer and returns the bytes written.
     pub fn finish(self) -> Zeroizing<Vec<u8>> {
-        self.octets
+        self.buffer
     }
 }
 
@@ -115,7 +118,7 @@ impl Writer {
 ///
 /// # Errors
 /// [`WriteError::TooLong`].
-pub fn at_most(field: &'static str, limit: usize, found: usize) -> Result<(), WriteError> {
+pub fn check_limit(field: &'static str, limit: usize, found: usize) -> Result<(), WriteError> {
     if found > limit {
         return Err(WriteError::TooLong {
             field,
@@ -131,7 +134,7 @@ pub fn at_most(field: &'static str, limit: usize, found: usize) -> Result<(), Wr
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
 pub fn length_u16(field: &'static str, found: usize) -> Result<u16, WriteError> {
-    at_most(field, u16::MAX.into(), found).map(|()| found as u16)
+    check_limit(field, u16::MAX.into(), found).map(|()| found as u16)
 }
 
 /// Converts a length or count to `u8`.
@@ -139,5 +142,5 @@ pub fn length_u16(field: &'static str, found: usize) -> Result<u16, WriteError> 
 /// # Errors
 /// [`WriteError::TooLong`] on overflow.
 pub fn length_u8(field: &'static str, found: usize) -> Result<u8, WriteError> {
-    at_most(field, u8::MAX.into(), found).map(|()| found as u8)
+    check_limit(field, u8::MAX.into(), found).map(|()| found as u8)
 }

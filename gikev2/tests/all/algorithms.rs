@@ -9,9 +9,9 @@ use gikev2::crypto::prf::Prf;
 use gikev2::wire::{Attribute, EncryptionId, KeyExchangeMethod, PrfId, private};
 
 /// Entropy source that yields the given bytes, followed by zeros.
-struct Prepared(Vec<u8>);
+struct FixedEntropy(Vec<u8>);
 
-impl Entropy for Prepared {
+impl Entropy for FixedEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         let length = out.len().min(self.0.len());
         let (given, rest) = self.0.split_at(length);
@@ -21,7 +21,7 @@ impl Entropy for Prepared {
     }
 }
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     let digits: String = text
         .chars()
         .filter(|digit| !digit.is_whitespace())
@@ -29,12 +29,12 @@ fn octets(text: &str) -> Vec<u8> {
     hex::decode(digits).expect("hexadecimal")
 }
 
-fn prepared(text: &str) -> Prepared {
-    Prepared(octets(text))
+fn entropy_from_hex(text: &str) -> FixedEntropy {
+    FixedEntropy(decode_hex(text))
 }
 
 #[test]
-fn pseudorandom_functions_pass_case_2_of_rfc_4231() {
+fn prfs_match_rfc_4231_case_2() {
     for (prf, expected) in [
         (
             Prf::HmacSha256,
@@ -52,18 +52,21 @@ fn pseudorandom_functions_pass_case_2_of_rfc_4231() {
         ),
     ] {
         let parts: [&[u8]; 2] = [b"what do ya want ", b"for nothing?"];
-        assert!(prf.verify(b"Jefe", &parts, &octets(expected)), "{prf:?}");
-        assert!(!prf.verify(b"Jefe", &parts[..1], &octets(expected)));
-        assert_eq!(prf.length(), octets(expected).len());
+        assert!(
+            prf.verify(b"Jefe", &parts, &decode_hex(expected)),
+            "{prf:?}"
+        );
+        assert!(!prf.verify(b"Jefe", &parts[..1], &decode_hex(expected)));
+        assert_eq!(prf.length(), decode_hex(expected).len());
         assert_eq!(Prf::from_id(prf.id()), Some(prf));
     }
     assert_eq!(Prf::from_id(PrfId(2)), None, "SHA-1 must be unsupported");
 }
 
 #[test]
-fn expanded_keys_are_chained_blocks_of_which_there_are_at_most_255() {
+fn prf_plus_chains_at_most_255_blocks() {
     let prf = Prf::HmacSha256;
-    let expanded = prf.plus(b"key", &[b"se", b"ed"], 80).expect("3 blocks");
+    let expanded = prf.prf_plus(b"key", &[b"se", b"ed"], 80).expect("3 blocks");
     let first = prf.compute(b"key", &[b"seed", &[1]]);
     let second = prf.compute(b"key", &[first.as_bytes(), b"seed", &[2]]);
     let third = prf.compute(b"key", &[second.as_bytes(), b"seed", &[3]]);
@@ -71,21 +74,28 @@ fn expanded_keys_are_chained_blocks_of_which_there_are_at_most_255() {
     expected.truncate(80);
     assert!(expanded.matches(&expected));
     assert_eq!(
-        prf.plus(b"key", &[], 255 * 32).map(|key| key.len()),
+        prf.prf_plus(b"key", &[], 255 * 32).map(|key| key.len()),
         Ok(255 * 32)
     );
-    assert!(prf.plus(b"key", &[], 255 * 32 + 1).is_err());
+    assert!(prf.prf_plus(b"key", &[], 255 * 32 + 1).is_err());
 }
 
 /// Checks a published key exchange vector from both sides.
-fn check_published(method: KeyExchangeMethod, ours: [&str; 2], theirs: [&str; 2], shared: &str) {
+fn check_key_exchange_vector(
+    method: KeyExchangeMethod,
+    ours: [&str; 2],
+    theirs: [&str; 2],
+    shared: &str,
+) {
     for ([private, public], [_, peer]) in [(ours, theirs), (theirs, ours)] {
-        let (public, peer, shared) = (octets(public), octets(peer), octets(shared));
-        let pending = PendingKeyExchange::new(method, &mut prepared(private)).expect("a key");
+        let (public, peer, shared) = (decode_hex(public), decode_hex(peer), decode_hex(shared));
+        let pending =
+            PendingKeyExchange::new(method, &mut entropy_from_hex(private)).expect("a key");
         assert_eq!(hex::encode(pending.public_value()), hex::encode(&public));
         let secret = pending.finish(&peer).expect("a valid value");
         assert_eq!(hex::encode(secret.as_bytes()), hex::encode(&shared));
-        let (value, secret) = respond(method, &peer, &mut prepared(private)).expect("an answer");
+        let (value, secret) =
+            respond(method, &peer, &mut entropy_from_hex(private)).expect("an answer");
         assert_eq!(value, public);
         assert!(secret.matches(&shared));
     }
@@ -93,11 +103,15 @@ fn check_published(method: KeyExchangeMethod, ours: [&str; 2], theirs: [&str; 2]
 
 /// Checks Bob's side of the example in RFC 7748 §6.
 #[test]
-fn x25519_gives_the_result_of_rfc_7748_section_6() {
+fn x25519_matches_rfc_7748_section_6() {
     let bob = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
-    let alice = octets("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a");
-    let (public, shared) =
-        respond(KeyExchangeMethod::CURVE25519, &alice, &mut prepared(bob)).expect("a valid value");
+    let alice = decode_hex("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a");
+    let (public, shared) = respond(
+        KeyExchangeMethod::CURVE25519,
+        &alice,
+        &mut entropy_from_hex(bob),
+    )
+    .expect("a valid value");
     assert_eq!(
         hex::encode(public),
         "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f"
@@ -109,8 +123,8 @@ fn x25519_gives_the_result_of_rfc_7748_section_6() {
 }
 
 #[test]
-fn p256_gives_the_result_of_rfc_5903_section_8_1() {
-    check_published(
+fn p256_matches_rfc_5903_section_8_1() {
+    check_key_exchange_vector(
         KeyExchangeMethod::ECP_256,
         [
             "C88F01F5 10D9AC3F 70A292DA A2316DE5 44E9AAB8 AFE84049 C62A9C57 862D1433",
@@ -127,8 +141,8 @@ fn p256_gives_the_result_of_rfc_5903_section_8_1() {
 }
 
 #[test]
-fn p384_gives_the_result_of_rfc_5903_section_8_2() {
-    check_published(
+fn p384_matches_rfc_5903_section_8_2() {
+    check_key_exchange_vector(
         KeyExchangeMethod::ECP_384,
         [
             "099F3C70 34D4A2C6 99884D73 A375A67F 7624EF7C 6B3C0F16
@@ -152,9 +166,9 @@ fn p384_gives_the_result_of_rfc_5903_section_8_2() {
 }
 
 #[test]
-fn degenerate_public_values_are_refused() {
+fn rejects_degenerate_public_values() {
     use KeyExchangeMethod as Method;
-    let pending = |method| PendingKeyExchange::new(method, &mut Prepared(vec![0x11; 96]));
+    let pending = |method| PendingKeyExchange::new(method, &mut FixedEntropy(vec![0x11; 96]));
     for (method, length) in [
         (Method::CURVE25519, 32),
         (Method::ECP_256, 64),
@@ -167,18 +181,18 @@ fn degenerate_public_values_are_refused() {
             if method == Method::CURVE25519 && value[0] == 0xff {
                 continue;
             }
-            let refused = KeyExchangeError::InvalidPublicValue(method);
-            assert_eq!(ours.finish(&value).err(), Some(refused));
-            let answer = respond(method, &value, &mut Prepared(vec![0x22; 96]));
-            assert_eq!(answer.err(), Some(refused));
+            let expected_error = KeyExchangeError::InvalidPublicValue(method);
+            assert_eq!(ours.finish(&value).err(), Some(expected_error));
+            let response = respond(method, &value, &mut FixedEntropy(vec![0x22; 96]));
+            assert_eq!(response.err(), Some(expected_error));
         }
         for wrong in [0, length - 1, length + 1] {
-            let refused = KeyExchangeError::Length {
+            let expected_error = KeyExchangeError::Length {
                 method,
                 expected: length,
                 found: wrong,
             };
-            assert_eq!(ours.finish(&vec![1; wrong]).err(), Some(refused));
+            assert_eq!(ours.finish(&vec![1; wrong]).err(), Some(expected_error));
         }
     }
     let unsupported = pending(Method::MODP_2048).err();
@@ -190,16 +204,16 @@ fn degenerate_public_values_are_refused() {
 }
 
 #[test]
-fn a_private_scalar_outside_of_the_group_is_drawn_again() {
+fn regenerates_out_of_range_private_scalar() {
     let method = KeyExchangeMethod::ECP_256;
     let good = [7; 32];
-    let mut entropy = Prepared([[0xff; 32], [0; 32], good].concat());
+    let mut entropy = FixedEntropy([[0xff; 32], [0; 32], good].concat());
     let drawn =
         PendingKeyExchange::new(method, &mut entropy).expect("the third candidate is valid");
-    let direct = PendingKeyExchange::new(method, &mut Prepared(good.to_vec())).expect("valid");
+    let direct = PendingKeyExchange::new(method, &mut FixedEntropy(good.to_vec())).expect("valid");
     assert_eq!(drawn.public_value(), direct.public_value());
     assert_eq!(
-        PendingKeyExchange::new(method, &mut Prepared(Vec::new())).err(),
+        PendingKeyExchange::new(method, &mut FixedEntropy(Vec::new())).err(),
         Some(KeyExchangeError::Entropy(method)),
         "a broken random source must cause an error, not an endless loop"
     );
@@ -209,7 +223,8 @@ fn a_private_scalar_outside_of_the_group_is_drawn_again() {
 #[test]
 fn ml_kem_agrees_with_an_independent_implementation() {
     let method = KeyExchangeMethod::ML_KEM_768;
-    let pending = PendingKeyExchange::new(method, &mut Prepared((0..64).collect())).expect("keys");
+    let pending =
+        PendingKeyExchange::new(method, &mut FixedEntropy((0..64).collect())).expect("keys");
     assert_eq!(pending.public_value().len(), 1184);
     let theirs = EncapsulationKey::new(&ML_KEM_768, pending.public_value()).expect("a key");
     let (ciphertext, secret) = theirs.encapsulate().expect("encapsulated");
@@ -220,7 +235,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
     let public = theirs.encapsulation_key().expect("a key");
     let public = public.key_bytes().expect("octets");
     let (ciphertext, ours) =
-        respond(method, public.as_ref(), &mut Prepared(vec![9; 32])).expect("encapsulated");
+        respond(method, public.as_ref(), &mut FixedEntropy(vec![9; 32])).expect("encapsulated");
     assert_eq!(ciphertext.len(), 1088);
     let secret = theirs
         .decapsulate(Ciphertext::from(ciphertext.as_slice()))
@@ -229,15 +244,16 @@ fn ml_kem_agrees_with_an_independent_implementation() {
 }
 
 #[test]
-fn ml_kem_refuses_invalid_keys_and_hides_invalid_ciphertexts() {
+fn ml_kem_rejects_bad_keys_and_implicitly_rejects_bad_ciphertexts() {
     let method = KeyExchangeMethod::ML_KEM_768;
-    let mut entropy = Prepared(vec![3; 32]);
+    let mut entropy = FixedEntropy(vec![3; 32]);
     // FIPS 203 §7.2: coefficients must be below the modulus.
     assert_eq!(
         respond(method, &[0xff; 1184], &mut entropy).err(),
         Some(KeyExchangeError::InvalidPublicValue(method))
     );
-    let pending = PendingKeyExchange::new(method, &mut Prepared((0..64).collect())).expect("keys");
+    let pending =
+        PendingKeyExchange::new(method, &mut FixedEntropy((0..64).collect())).expect("keys");
     let (mut ciphertext, secret) =
         respond(method, pending.public_value(), &mut entropy).expect("encapsulated");
     ciphertext[17] ^= 1;
@@ -256,29 +272,29 @@ fn check_cipher(
     material: &str,
     iv: &str,
     aad: &str,
-    plain: &[u8],
+    plaintext: &[u8],
     tag: &str,
 ) {
-    let key = AeadKey::new(algorithm, &octets(material)).expect("the right length");
-    let iv: [u8; 8] = octets(iv).try_into().expect("8 bytes");
-    let mut sealed = plain.to_vec();
-    key.seal(iv, &octets(aad), &mut sealed).expect("short");
-    assert_eq!(hex::encode(&sealed[plain.len()..]), tag);
-    let opened = key.open(iv, &octets(aad), &sealed);
-    assert_eq!(opened.as_deref().map(Vec::as_slice), Ok(plain));
+    let key = AeadKey::new(algorithm, &decode_hex(material)).expect("the right length");
+    let iv: [u8; 8] = decode_hex(iv).try_into().expect("8 bytes");
+    let mut sealed = plaintext.to_vec();
+    key.seal(iv, &decode_hex(aad), &mut sealed).expect("short");
+    assert_eq!(hex::encode(&sealed[plaintext.len()..]), tag);
+    let opened = key.open(iv, &decode_hex(aad), &sealed);
+    assert_eq!(opened.as_deref().map(Vec::as_slice), Ok(plaintext));
     for position in 0..sealed.len() {
         let mut changed = sealed.clone();
         changed[position] ^= 0x80;
-        assert_eq!(key.open(iv, &octets(aad), &changed), Err(OpenError));
+        assert_eq!(key.open(iv, &decode_hex(aad), &changed), Err(OpenError));
     }
     assert_eq!(key.open(iv, b"", &sealed), Err(OpenError));
-    assert_eq!(key.open([0; 8], &octets(aad), &sealed), Err(OpenError));
+    assert_eq!(key.open([0; 8], &decode_hex(aad), &sealed), Err(OpenError));
 }
 
 /// Case 4 of the GCM specification's appendix B.
 #[test]
-fn aes_gcm_gives_the_published_tag() {
-    let plain = octets(
+fn aes_gcm_matches_test_vector() {
+    let plaintext = decode_hex(
         "d9313225f88406e5a55909c5aff5269a86a7a9531534f7da2e4c303d8a318a72
          1c3c0c95956809532fcf0e2449a6b525b16aedf5aa0de657ba637b39",
     );
@@ -287,14 +303,14 @@ fn aes_gcm_gives_the_published_tag() {
         "feffe9928665731c6d6a8f9467308308 cafebabe",
         "facedbaddecaf888",
         "feedfacedeadbeeffeedfacedeadbeefabaddad2",
-        &plain,
+        &plaintext,
         "5bc94fbc3221a5db94fae95ae7121a47",
     );
 }
 
 /// Uses the vector from RFC 8439 §2.8.2, whose nonce constant corresponds to the salt.
 #[test]
-fn chacha20_poly1305_gives_the_published_tag() {
+fn chacha20_poly1305_matches_test_vector() {
     check_cipher(
         AeadAlgorithm::ChaCha20Poly1305,
         "808182838485868788898a8b8c8d8e8f909192939495969798999a9b9c9d9e9f 07000000",
@@ -307,7 +323,7 @@ fn chacha20_poly1305_gives_the_published_tag() {
 }
 
 #[test]
-fn only_known_ciphers_with_their_own_key_length_are_taken() {
+fn accepts_only_supported_ciphers_and_key_lengths() {
     for algorithm in [
         AeadAlgorithm::AesGcm128,
         AeadAlgorithm::AesGcm256,
@@ -325,12 +341,12 @@ fn only_known_ciphers_with_their_own_key_length_are_taken() {
             assert!(AeadKey::new(algorithm, &vec![0; length]).is_err());
         }
     }
-    let mut strange = AeadAlgorithm::AesGcm256.transform();
-    strange.attributes.push(Attribute::Short {
+    let mut unknown_attribute = AeadAlgorithm::AesGcm256.transform();
+    unknown_attribute.attributes.push(Attribute::Short {
         attribute_type: 99,
         value: 1,
     });
-    assert_eq!(AeadAlgorithm::from_transform(&strange), None);
+    assert_eq!(AeadAlgorithm::from_transform(&unknown_attribute), None);
     for (id, bits) in [
         (EncryptionId::AES_GCM_16, None),
         (EncryptionId::AES_GCM_16, Some(192)),
@@ -344,7 +360,7 @@ fn only_known_ciphers_with_their_own_key_length_are_taken() {
 }
 
 #[test]
-fn the_vendor_id_is_the_hash_of_its_text() {
+fn vendor_id_is_hash_of_vendor_string() {
     let hash = sha256(&[private::VENDOR_ID_TEXT.as_bytes()]);
     assert_eq!(hash[..16], private::VENDOR_ID);
 }

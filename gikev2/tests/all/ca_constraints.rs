@@ -10,7 +10,7 @@ use rcgen::{
 /// 2027-01-15 as Unix time in seconds.
 const NOW: u64 = 1_800_000_000;
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type TestCa = CertifiedIssuer<'static, KeyPair>;
 
 fn key() -> KeyPair {
     KeyPair::generate().expect("a key pair")
@@ -26,23 +26,23 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-fn authority(name: &str, constraints: Option<NameConstraints>) -> CertificateParams {
+fn ca_params(name: &str, constraints: Option<NameConstraints>) -> CertificateParams {
     let mut params = params(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.name_constraints = constraints;
     params
 }
 
-fn self_signed(params: CertificateParams) -> Authority {
-    Authority::self_signed(params, key()).expect("a CA certificate")
+fn self_signed(params: CertificateParams) -> TestCa {
+    TestCa::self_signed(params, key()).expect("a CA certificate")
 }
 
-fn der(authority: &Authority) -> Vec<u8> {
-    authority.der().to_vec()
+fn der(ca: &TestCa) -> Vec<u8> {
+    ca.der().to_vec()
 }
 
 #[test]
-fn an_authority_vouches_for_the_names_that_it_may_alone() {
+fn enforces_name_constraints() {
     let name = |name: &str| SanType::DnsName(name.try_into().expect("a name"));
     let mail = |address: &str| SanType::Rfc822Name(address.try_into().expect("an address"));
     let address = |address: &str| SanType::IpAddress(address.parse().expect("an address"));
@@ -75,27 +75,27 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
         ),
         (network, address("10.1.2.3"), address("10.2.1.3")),
     ];
-    let outcome = |permitted: &[GeneralSubtree], excluded: &[GeneralSubtree], own: &SanType| {
+    let is_allowed = |permitted: &[GeneralSubtree], excluded: &[GeneralSubtree], leaf: &SanType| {
         let constraints = NameConstraints {
             permitted_subtrees: permitted.to_vec(),
             excluded_subtrees: excluded.to_vec(),
         };
-        let root = self_signed(authority("root", None));
-        let constrained = authority("first", Some(constraints.clone()));
-        let first = Authority::signed_by(constrained, key(), &root).expect("a CA certificate");
-        let second = authority("second", None);
-        let second = Authority::signed_by(second, key(), &first).expect("an authority");
+        let root = self_signed(ca_params("root", None));
+        let constrained = ca_params("first", Some(constraints.clone()));
+        let first = TestCa::signed_by(constrained, key(), &root).expect("a CA certificate");
+        let second = ca_params("second", None);
+        let second = TestCa::signed_by(second, key(), &first).expect("an authority");
         let mut params = params("m-1");
-        params.subject_alt_names = vec![own.clone()];
-        let own = params.signed_by(&key(), &second).expect("a certificate");
+        params.subject_alt_names = vec![leaf.clone()];
+        let leaf = params.signed_by(&key(), &second).expect("a certificate");
         let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
-        let chain = [&own.der().to_vec(), &der(&second), &der(&first)];
-        let below = anchors.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
+        let chain = [&leaf.der().to_vec(), &der(&second), &der(&first)];
+        let via_root = anchors.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
         // Name constraints also apply when the constrained CA is itself the trust anchor.
         let trusted = TrustAnchors::new([der(&first)]).expect("a CA certificate");
-        let by_anchor = trusted.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
-        assert_eq!(below, by_anchor);
-        match below {
+        let via_anchor = trusted.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
+        assert_eq!(via_root, via_anchor);
+        match via_root {
             Ok(()) => true,
             Err(CertificateError::NameForbidden { .. }) => false,
             Err(error) => panic!("{error}"),
@@ -104,32 +104,35 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
     for (base, inside, outside) in &cases {
         let base = std::slice::from_ref(base);
         assert!(
-            outcome(base, &[], inside),
+            is_allowed(base, &[], inside),
             "{base:?} must permit {inside:?}"
         );
         assert!(
-            !outcome(base, &[], outside),
+            !is_allowed(base, &[], outside),
             "{base:?} must not permit {outside:?}"
         );
-        assert!(!outcome(&[], base, inside), "{base:?} excludes {inside:?}");
         assert!(
-            outcome(&[], base, outside),
+            !is_allowed(&[], base, inside),
+            "{base:?} excludes {inside:?}"
+        );
+        assert!(
+            is_allowed(&[], base, outside),
             "{base:?} must not exclude {outside:?}"
         );
     }
     // Constraints also apply to the subject DN, regardless of its ASN.1 string type.
-    let own = name("m-1.getvpn");
-    assert!(outcome(&[organization(example.clone())], &[], &own));
-    assert!(!outcome(&[], &[organization(example)], &own));
-    assert!(!outcome(&[organization("Other".into())], &[], &own));
+    let leaf = name("m-1.getvpn");
+    assert!(is_allowed(&[organization(example.clone())], &[], &leaf));
+    assert!(!is_allowed(&[], &[organization(example)], &leaf));
+    assert!(!is_allowed(&[organization("Other".into())], &[], &leaf));
     // A DNS name constraint does not restrict other name types.
-    assert!(outcome(&[host("getvpn")], &[], &address("10.1.2.3")));
+    assert!(is_allowed(&[host("getvpn")], &[], &address("10.1.2.3")));
 }
 
 /// Builds a CRL that revokes the certificate with the given serial number.
-fn list(authority: &Authority, number: u64) -> Vec<u8> {
+fn build_crl(ca: &TestCa, serial: u64) -> Vec<u8> {
     let revoked = RevokedCertParams {
-        serial_number: SerialNumber::from(number),
+        serial_number: SerialNumber::from(serial),
         revocation_time: date_time_ymd(2026, 1, 1),
         reason_code: None,
         invalidity_date: None,
@@ -143,27 +146,33 @@ fn list(authority: &Authority, number: u64) -> Vec<u8> {
         revoked_certs: vec![revoked],
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    list.signed_by(authority).expect("a list").der().to_vec()
+    list.signed_by(ca).expect("a list").der().to_vec()
 }
 
 #[test]
-fn a_revoked_certificate_is_refused_at_every_link() {
-    let root = self_signed(authority("root", None));
-    let mut first = authority("first", None);
+fn rejects_revoked_leaf_and_intermediate() {
+    let root = self_signed(ca_params("root", None));
+    let mut first = ca_params("first", None);
     first.serial_number = Some(SerialNumber::from(7));
-    let first = Authority::signed_by(first, key(), &root).expect("a CA certificate");
-    let mut own = params("m-1");
-    own.serial_number = Some(SerialNumber::from(300));
-    let own = own.signed_by(&key(), &first).expect("a certificate");
-    let chain = [own.der().to_vec(), der(&first)];
+    let first = TestCa::signed_by(first, key(), &root).expect("a CA certificate");
+    let mut leaf = params("m-1");
+    leaf.serial_number = Some(SerialNumber::from(300));
+    let leaf = leaf.signed_by(&key(), &first).expect("a certificate");
+    let chain = [leaf.der().to_vec(), der(&first)];
     let verify = |lists: &[Vec<u8>]| {
         let anchors = TrustAnchors::new([der(&root)])?.with_revocation_lists(lists.to_vec())?;
         let chain: Vec<&[u8]> = chain.iter().map(Vec::as_slice).collect();
         anchors.verify(&chain, NOW).map(|_| ())
     };
     assert_eq!(verify(&[]), Ok(()));
-    assert_eq!(verify(&[list(&root, 300), list(&first, 7)]), Ok(()));
-    for (list, name) in [(list(&root, 7), "first"), (list(&first, 300), "m-1")] {
+    assert_eq!(
+        verify(&[build_crl(&root, 300), build_crl(&first, 7)]),
+        Ok(())
+    );
+    for (list, name) in [
+        (build_crl(&root, 7), "first"),
+        (build_crl(&first, 300), "m-1"),
+    ] {
         let error = verify(&[list]).expect_err("revoked");
         assert!(
             matches!(&error, CertificateError::Revoked { subject, .. } if subject.starts_with(&format!("CN={name},"))),
@@ -173,21 +182,21 @@ fn a_revoked_certificate_is_refused_at_every_link() {
     // Forge CRLs for the root and the intermediate CA, using the same issuer name but a different
     // key.
     for name in ["root", "first"] {
-        let other = self_signed(authority(name, None));
-        let error = verify(&[list(&other, 1)]).expect_err("a forged list");
+        let other = self_signed(ca_params(name, None));
+        let error = verify(&[build_crl(&other, 1)]).expect_err("a forged list");
         assert!(
             matches!(error, CertificateError::RevocationList { .. }),
             "{error}"
         );
     }
-    let mut damaged = list(&root, 1);
-    damaged.pop();
-    verify(&[damaged]).expect_err("a truncated CRL");
+    let mut truncated = build_crl(&root, 1);
+    truncated.pop();
+    verify(&[truncated]).expect_err("a truncated CRL");
 }
 
 /// CA certificate generated with
 /// `openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 36500 -subj /CN=ca`.
-const OPENSSL_AUTHORITY: &str = "3082017130820117a00302010202144e5b474e8bda93520917ae6c92b5d35464d671c5300a06082a8648ce3d040302300d310b3009060355\
+const OPENSSL_CA: &str = "3082017130820117a00302010202144e5b474e8bda93520917ae6c92b5d35464d671c5300a06082a8648ce3d040302300d310b3009060355\
     04030c0263613020170d3236313232323231323935335a180f32313236313132383231323935335a300d310b300906035504030c02636130\
     59301306072a8648ce3d020106082a8648ce3d030107034200044939ac59fc0acfc2ce5691d3faea6ba9add6ed8333488da16ec6888a4764\
     a6a844487fedb44377d40abc01b6f80a1ee06a86cc9f38564d9a55a434a4ca6d6278a3533051301d0603551d0e04160414d5451fae0e18a9\
@@ -204,10 +213,10 @@ const OPENSSL_MEMBER: &str = "308201163081be0214170f635fc05446dd3d6f09fb324279f4
     9dbf";
 
 #[test]
-fn a_certificate_without_extensions_proves_its_subject() {
-    let [authority, member] =
-        [OPENSSL_AUTHORITY, OPENSSL_MEMBER].map(|digits| hex::decode(digits).expect("hexadecimal"));
-    let anchors = TrustAnchors::new([authority]).expect("a CA certificate");
+fn accepts_certificate_without_extensions() {
+    let [ca, member] =
+        [OPENSSL_CA, OPENSSL_MEMBER].map(|digits| hex::decode(digits).expect("hexadecimal"));
+    let anchors = TrustAnchors::new([ca]).expect("a CA certificate");
     let peer = anchors.verify(&[&member], NOW).expect("a member");
     assert_eq!(peer.subject(), "CN=m-1");
 }

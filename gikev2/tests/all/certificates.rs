@@ -14,7 +14,7 @@ use rcgen::{
 const NOW: u64 = 1_800_000_000;
 const YEAR: u64 = 365 * 24 * 3600;
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type TestCa = CertifiedIssuer<'static, KeyPair>;
 
 fn ecdsa() -> KeyPair {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key pair")
@@ -28,56 +28,55 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-fn authority_params(name: &str, constraint: BasicConstraints) -> CertificateParams {
+fn ca_params(name: &str, constraint: BasicConstraints) -> CertificateParams {
     let mut params = params(name);
     params.is_ca = IsCa::Ca(constraint);
     params
 }
 
-fn root() -> Authority {
-    let params = authority_params("root", BasicConstraints::Unconstrained);
-    Authority::self_signed(params, ecdsa()).expect("a root")
+fn root() -> TestCa {
+    let params = ca_params("root", BasicConstraints::Unconstrained);
+    TestCa::self_signed(params, ecdsa()).expect("a root")
 }
 
-fn intermediate(name: &str, constraint: BasicConstraints, issuer: &Authority) -> Authority {
-    Authority::signed_by(authority_params(name, constraint), ecdsa(), issuer)
-        .expect("an intermediate")
+fn intermediate(name: &str, constraint: BasicConstraints, issuer: &TestCa) -> TestCa {
+    TestCa::signed_by(ca_params(name, constraint), ecdsa(), issuer).expect("an intermediate")
 }
 
-fn issue(params: &CertificateParams, issuer: &Authority) -> Vec<u8> {
+fn issue(params: &CertificateParams, issuer: &TestCa) -> Vec<u8> {
     let key = ecdsa();
     let certificate = params.signed_by(&key, issuer).expect("a certificate");
     certificate.der().to_vec()
 }
 
-fn der(authority: &Authority) -> Vec<u8> {
-    authority.der().to_vec()
+fn der(ca: &TestCa) -> Vec<u8> {
+    ca.der().to_vec()
 }
 
-fn verify(anchor: &Authority, chain: &[&[u8]], time: u64) -> Result<(), CertificateError> {
+fn verify(anchor: &TestCa, chain: &[&[u8]], time: u64) -> Result<(), CertificateError> {
     TrustAnchors::new([der(anchor)])?
         .verify(chain, time)
         .map(|_| ())
 }
 
 #[test]
-fn a_chain_leads_over_intermediates_in_any_order_to_the_anchor() {
+fn builds_path_from_intermediates_in_any_order() {
     let root = root();
     let first = intermediate("first", BasicConstraints::Constrained(1), &root);
     let second = intermediate("second", BasicConstraints::Constrained(0), &first);
-    let own = issue(&params("m-1"), &second);
+    let leaf = issue(&params("m-1"), &second);
     let (first, second) = (der(&first), der(&second));
-    assert_eq!(verify(&root, &[&own, &second, &first], NOW), Ok(()));
-    assert_eq!(verify(&root, &[&own, &first, &second], NOW), Ok(()));
+    assert_eq!(verify(&root, &[&leaf, &second, &first], NOW), Ok(()));
+    assert_eq!(verify(&root, &[&leaf, &first, &second], NOW), Ok(()));
     assert!(matches!(
-        verify(&root, &[&own, &first], NOW),
+        verify(&root, &[&leaf, &first], NOW),
         Err(CertificateError::UnknownIssuer { subject, issuer })
             if subject == "CN=m-1" && issuer == "CN=second"
     ));
 }
 
 #[test]
-fn authorities_may_sign_with_any_accepted_algorithm() {
+fn accepts_every_supported_ca_signature_algorithm() {
     let kinds: [(&'static SignatureAlgorithm, Option<RsaKeySize>); 5] = [
         (&PKCS_ECDSA_P256_SHA256, None),
         (&PKCS_ECDSA_P384_SHA384, None),
@@ -90,80 +89,80 @@ fn authorities_may_sign_with_any_accepted_algorithm() {
             Some(size) => KeyPair::generate_rsa_for(algorithm, size),
             None => KeyPair::generate_for(algorithm),
         };
-        let params_of_root = authority_params("root", BasicConstraints::Unconstrained);
-        let root = Authority::self_signed(params_of_root, key.expect("a key pair"));
+        let root_params = ca_params("root", BasicConstraints::Unconstrained);
+        let root = TestCa::self_signed(root_params, key.expect("a key pair"));
         let root = root.expect("a root");
-        let own = issue(&params("m-1"), &root);
-        assert_eq!(verify(&root, &[&own], NOW), Ok(()), "{algorithm:?}");
+        let leaf = issue(&params("m-1"), &root);
+        assert_eq!(verify(&root, &[&leaf], NOW), Ok(()), "{algorithm:?}");
     }
 }
 
 #[test]
-fn time_is_checked_at_every_link() {
+fn checks_validity_period_of_whole_chain() {
     let root = root();
-    let mut young = authority_params("first", BasicConstraints::Unconstrained);
-    young.not_before = date_time_ymd(2028, 1, 1);
-    let young = Authority::signed_by(young, ecdsa(), &root).expect("an intermediate");
-    let own = issue(&params("m-1"), &young);
-    let young = der(&young);
-    let at = |time| verify(&root, &[&own, &young], time);
+    let mut future_ca = ca_params("first", BasicConstraints::Unconstrained);
+    future_ca.not_before = date_time_ymd(2028, 1, 1);
+    let future_ca = TestCa::signed_by(future_ca, ecdsa(), &root).expect("an intermediate");
+    let leaf = issue(&params("m-1"), &future_ca);
+    let future_ca = der(&future_ca);
+    let at = |time| verify(&root, &[&leaf, &future_ca], time);
     assert!(matches!(
         at(NOW),
         Err(CertificateError::NotYetValid { subject, not_before: 1_830_297_600 }) if subject == "CN=first"
     ));
     assert_eq!(at(NOW + 2 * YEAR), Ok(()));
-    let over = at(NOW + 4 * YEAR).expect_err("an expired certificate");
+    let expired = at(NOW + 4 * YEAR).expect_err("an expired certificate");
     assert!(matches!(
-        &over,
+        &expired,
         CertificateError::Expired { subject, not_after: 1_893_456_000 } if subject == "CN=m-1"
     ));
     assert_eq!(
-        over.to_string(),
+        expired.to_string(),
         "`CN=m-1` expired on 2030-01-01 at 00:00 UTC"
     );
     assert!(at(u64::MAX).is_err());
 }
 
 #[test]
-fn an_issuer_known_by_name_that_did_not_sign_is_told_apart_from_an_unknown_one() {
-    let (ours, foreign) = (root(), root());
-    let own = issue(&params("m-1"), &foreign);
+fn distinguishes_bad_signature_from_unknown_issuer() {
+    let (trusted, untrusted) = (root(), root());
+    let leaf = issue(&params("m-1"), &untrusted);
     assert!(matches!(
-        verify(&ours, &[&own], NOW),
+        verify(&trusted, &[&leaf], NOW),
         Err(CertificateError::BadSignature { .. })
     ));
-    let mut changed = issue(&params("m-1"), &ours);
+    let mut changed = issue(&params("m-1"), &trusted);
     let last = changed.len() - 1;
     changed[last] ^= 1;
     assert!(matches!(
-        verify(&ours, &[&changed], NOW),
+        verify(&trusted, &[&changed], NOW),
         Err(CertificateError::BadSignature { .. } | CertificateError::Malformed { .. })
     ));
     assert_eq!(
-        verify(&ours, &[], NOW),
+        verify(&trusted, &[], NOW),
         Err(CertificateError::Missing),
         "no certificate at all"
     );
 }
 
 #[test]
-fn only_an_authority_within_its_limits_may_issue() {
+fn enforces_issuer_basic_constraints_and_key_usage() {
     let root = root();
-    let short = intermediate("first", BasicConstraints::Constrained(0), &root);
-    let second = intermediate("second", BasicConstraints::Unconstrained, &short);
-    let own = issue(&params("m-1"), &second);
+    let constrained = intermediate("first", BasicConstraints::Constrained(0), &root);
+    let second = intermediate("second", BasicConstraints::Unconstrained, &constrained);
+    let leaf = issue(&params("m-1"), &second);
     assert!(matches!(
-        verify(&root, &[&own, &der(&second), &der(&short)], NOW),
+        verify(&root, &[&leaf, &der(&second), &der(&constrained)], NOW),
         Err(CertificateError::Purpose { subject, .. }) if subject == "CN=first"
     ));
 
     // A member certificate must not be able to issue other certificates.
-    let mut no_authority = params("m-1");
-    no_authority.is_ca = IsCa::ExplicitNoCa;
-    let member = Authority::signed_by(no_authority, ecdsa(), &root).expect("a certificate");
-    let own = issue(&params("m-2"), &member);
+    let mut non_ca = params("m-1");
+    non_ca.is_ca = IsCa::ExplicitNoCa;
+    let member = TestCa::signed_by(non_ca, ecdsa(), &root).expect("a certificate");
+    let leaf = issue(&params("m-2"), &member);
     assert!(matches!(
-        verify(&root, &[&own, &der(&member)], NOW),
+        verify(&root, &[&leaf, &der(&member)], NOW),
         Err(CertificateError::Purpose { subject, .. }) if subject == "CN=m-1"
     ));
     assert!(matches!(
@@ -171,32 +170,32 @@ fn only_an_authority_within_its_limits_may_issue() {
         Err(CertificateError::Purpose { .. })
     ));
 
-    let mut wrong_usage = authority_params("first", BasicConstraints::Unconstrained);
+    let mut wrong_usage = ca_params("first", BasicConstraints::Unconstrained);
     wrong_usage.key_usages = vec![KeyUsagePurpose::CrlSign];
-    let wrong_usage = Authority::signed_by(wrong_usage, ecdsa(), &root).expect("a CA certificate");
-    let own = issue(&params("m-1"), &wrong_usage);
+    let wrong_usage = TestCa::signed_by(wrong_usage, ecdsa(), &root).expect("a CA certificate");
+    let leaf = issue(&params("m-1"), &wrong_usage);
     assert!(matches!(
-        verify(&root, &[&own, &der(&wrong_usage)], NOW),
+        verify(&root, &[&leaf, &der(&wrong_usage)], NOW),
         Err(CertificateError::Purpose { subject, .. }) if subject == "CN=first"
     ));
 }
 
 #[test]
-fn a_certificate_that_restricts_its_use_must_allow_signatures() {
+fn leaf_key_usage_must_allow_signatures() {
     let root = root();
-    let mut signs = params("m-1");
-    signs.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    let mut agrees = params("m-1");
-    agrees.key_usages = vec![KeyUsagePurpose::KeyAgreement];
-    assert_eq!(verify(&root, &[&issue(&signs, &root)], NOW), Ok(()));
+    let mut signing = params("m-1");
+    signing.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    let mut key_agreement = params("m-1");
+    key_agreement.key_usages = vec![KeyUsagePurpose::KeyAgreement];
+    assert_eq!(verify(&root, &[&issue(&signing, &root)], NOW), Ok(()));
     assert!(matches!(
-        verify(&root, &[&issue(&agrees, &root)], NOW),
+        verify(&root, &[&issue(&key_agreement, &root)], NOW),
         Err(CertificateError::Purpose { .. })
     ));
 }
 
 #[test]
-fn a_critical_extension_that_is_not_understood_is_refused_at_every_link() {
+fn rejects_unknown_critical_extension() {
     let root = root();
     // Test a private extension and an extended key usage of serverAuth.
     let server_auth = vec![0x30, 10, 6, 8, 0x2b, 6, 1, 5, 5, 7, 3, 1];
@@ -208,17 +207,17 @@ fn a_critical_extension_that_is_not_understood_is_refused_at_every_link() {
         let mut extension = CustomExtension::from_oid_content(oid, content);
         for critical in [false, true] {
             extension.set_criticality(critical);
-            let mut strange = params("m-1");
-            strange.custom_extensions = vec![extension.clone()];
-            let outcome = verify(&root, &[&issue(&strange, &root)], NOW);
-            let refused = matches!(outcome, Err(CertificateError::CriticalExtension { .. }));
-            assert_eq!(refused, critical, "{oid:?}: {outcome:?}");
+            let mut leaf_params = params("m-1");
+            leaf_params.custom_extensions = vec![extension.clone()];
+            let outcome = verify(&root, &[&issue(&leaf_params, &root)], NOW);
+            let rejected = matches!(outcome, Err(CertificateError::CriticalExtension { .. }));
+            assert_eq!(rejected, critical, "{oid:?}: {outcome:?}");
         }
     }
 }
 
 #[test]
-fn a_subject_has_its_last_part_first_and_no_separator_from_a_value() {
+fn formats_subject_in_reverse_order_with_escaping() {
     use DnType::{CommonName, CountryName, CustomDnType, OrganizationName, OrganizationalUnitName};
     let root = root();
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
@@ -228,8 +227,8 @@ fn a_subject_has_its_last_part_first_and_no_separator_from_a_value() {
         for (kind, value) in parts {
             params.distinguished_name.push(kind.clone(), *value);
         }
-        let own = issue(&params, &root);
-        let peer = anchors.verify(&[&own], NOW).expect("a valid chain");
+        let leaf = issue(&params, &root);
+        let peer = anchors.verify(&[&leaf], NOW).expect("a valid chain");
         peer.subject().to_owned()
     };
     assert_eq!(
@@ -269,31 +268,31 @@ fn identities_are_matched_by_kind() {
         SanType::IpAddress("192.0.2.7".parse().expect("an address")),
         SanType::IpAddress("2001:db8::7".parse().expect("an address")),
     ];
-    let own = issue(&names, &root);
+    let leaf = issue(&names, &root);
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
-    let peer = anchors.verify(&[&own], NOW).expect("a valid chain");
+    let peer = anchors.verify(&[&leaf], NOW).expect("a valid chain");
     let address = |text: &str| Identification::address(text.parse().expect("an address"));
     for covered in [
         Identification::fqdn("M-1.member.getvpn"),
-        Identification::mail("m-1@getvpn.example"),
+        Identification::email("m-1@getvpn.example"),
         address("192.0.2.7"),
         address("2001:db8::7"),
         Identification::distinguished_name(peer.subject_der()),
     ] {
-        assert_eq!(peer.covers(&covered), Ok(()), "{covered}");
+        assert_eq!(peer.verify_identity(&covered), Ok(()), "{covered}");
     }
     for other in [
         Identification::fqdn("m-2.member.getvpn"),
         Identification::fqdn("m-1@getvpn.example"),
         Identification::fqdn("m-1"),
-        Identification::mail("m-1.member.getvpn"),
+        Identification::email("m-1.member.getvpn"),
         Identification::key_id(b"m-1.member.getvpn"),
         Identification::distinguished_name(b"m-1"),
         address("192.0.2.8"),
     ] {
         assert!(
             matches!(
-                peer.covers(&other),
+                peer.verify_identity(&other),
                 Err(CertificateError::NameNotCovered { .. })
             ),
             "{other}"
@@ -302,34 +301,34 @@ fn identities_are_matched_by_kind() {
 }
 
 #[test]
-fn names_in_messages_carry_no_control_characters() {
-    let (root, foreign) = (root(), root());
-    let own = issue(&params("m-1\nERROR forged"), &foreign);
-    let message = verify(&root, &[&own], NOW)
+fn error_messages_contain_no_control_characters() {
+    let (root, untrusted) = (root(), root());
+    let leaf = issue(&params("m-1\nERROR forged"), &untrusted);
+    let message = verify(&root, &[&leaf], NOW)
         .expect_err("an untrusted CA")
         .to_string();
     assert!(!message.chars().any(char::is_control), "{message:?}");
 }
 
 #[test]
-fn every_truncation_and_every_changed_octet_is_refused() {
+fn rejects_truncated_or_modified_certificate() {
     let root = root();
     // Pick a certificate whose signature ends in four zero bits. Changing the BIT STRING's
     // unused-bits count to 4 then still yields valid DER.
-    let own = std::iter::repeat_with(|| issue(&params("m-1"), &root))
-        .find(|own| own.last().is_some_and(|last| last & 0x0f == 0))
+    let leaf = std::iter::repeat_with(|| issue(&params("m-1"), &root))
+        .find(|leaf| leaf.last().is_some_and(|last| last & 0x0f == 0))
         .expect("about one signature in 16 matches");
     let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
-    for length in 0..own.len() {
-        assert!(anchors.verify(&[&own[..length]], NOW).is_err());
+    for length in 0..leaf.len() {
+        assert!(anchors.verify(&[&leaf[..length]], NOW).is_err());
     }
-    for position in 0..own.len() {
-        let mut changed = own.clone();
+    for position in 0..leaf.len() {
+        let mut changed = leaf.clone();
         changed[position] ^= 0x04;
         assert!(
             anchors.verify(&[&changed], NOW).is_err(),
             "byte {position} of {}",
-            own.len()
+            leaf.len()
         );
     }
 }

@@ -7,7 +7,7 @@ use aws_lc_rs::cipher::{
     AES_128, AES_192, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, UnboundCipherKey,
 };
 use gikev2::Secret;
-use gikev2::keys::wrap::{MOST_WRAPPED, unwrap, wrap};
+use gikev2::keys::wrap::{MAX_WRAPPED_KEY_LEN, unwrap, wrap};
 use proptest::prelude::*;
 
 /// Encrypts one block with raw AES.
@@ -34,7 +34,7 @@ fn decrypt_block(key: &[u8], mut block: [u8; 16]) -> [u8; 16] {
 
 /// Implements RFC 5649 §4.1 on top of RFC 3394 §2.2.1, with a caller-supplied alternative initial
 /// value.
-fn wrap_as_written(key: &[u8], initial: [u8; 8], padded: &[u8]) -> Vec<u8> {
+fn wrap_with_initial_value(key: &[u8], initial: [u8; 8], padded: &[u8]) -> Vec<u8> {
     let mut block = [0; 16];
     if padded.len() == 8 {
         block[..8].copy_from_slice(&initial);
@@ -68,32 +68,32 @@ fn initial_value(length: usize) -> [u8; 8] {
     initial
 }
 
-fn padded(plain: &[u8]) -> Vec<u8> {
+fn zero_pad(plain: &[u8]) -> Vec<u8> {
     let mut padded = plain.to_vec();
     padded.resize(plain.len().next_multiple_of(8), 0);
     padded
 }
 
-fn reference(key: &[u8], plain: &[u8]) -> Vec<u8> {
-    wrap_as_written(key, initial_value(plain.len()), &padded(plain))
+fn reference_wrap(key: &[u8], plain: &[u8]) -> Vec<u8> {
+    wrap_with_initial_value(key, initial_value(plain.len()), &zero_pad(plain))
 }
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("hexadecimal")
 }
 
 #[test]
-fn the_algorithm_as_written_passes_the_vectors_of_rfc_5649_section_6() {
-    let key = octets("5840df6e29b02af1ab493b705bf16ea1ae8338f4dcc176a8");
+fn reference_matches_rfc_5649_section_6_vectors() {
+    let key = decode_hex("5840df6e29b02af1ab493b705bf16ea1ae8338f4dcc176a8");
     assert_eq!(
-        hex::encode(reference(
+        hex::encode(reference_wrap(
             &key,
-            &octets("c37b7e6492584340bed12207808941155068f738")
+            &decode_hex("c37b7e6492584340bed12207808941155068f738")
         )),
         "138bdeaa9b8fa7fc61f97742e72248ee5ae6ae5360d1ae6a5f54f373fa543b6a"
     );
     assert_eq!(
-        hex::encode(reference(&key, &octets("466f7250617369"))),
+        hex::encode(reference_wrap(&key, &decode_hex("466f7250617369"))),
         "afbeb0f07dfbf5419200f2ccb50bb24f"
     );
 }
@@ -102,7 +102,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn ours_is_the_algorithm_as_written_and_unwraps_again(
+    fn wrap_matches_reference_and_round_trips(
         long in any::<bool>(),
         key in any::<[u8; 32]>(),
         plain in prop::collection::vec(any::<u8>(), 1..=256),
@@ -110,8 +110,8 @@ proptest! {
         let key = if long { &key[..] } else { &key[..16] };
         let secret = Secret::from_slice(key);
         let wrapped = wrap(&secret, &plain).expect("fits");
-        prop_assert_eq!(&wrapped, &reference(key, &plain));
-        prop_assert!(wrapped.len() <= MOST_WRAPPED);
+        prop_assert_eq!(&wrapped, &reference_wrap(key, &plain));
+        prop_assert!(wrapped.len() <= MAX_WRAPPED_KEY_LEN);
         let again = unwrap(&secret, &wrapped);
         prop_assert!(again.is_ok_and(|again| again.matches(&plain)));
         let other = Secret::new(vec![0x5a; key.len()]);
@@ -119,57 +119,57 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_octets_never_unwrap(wrapped in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_unwrap(wrapped in prop::collection::vec(any::<u8>(), 0..300)) {
         prop_assert!(unwrap(&Secret::new(vec![1; 32]), &wrapped).is_err());
     }
 }
 
 /// Violates each integrity check of RFC 5649 §3 in turn, using the correct key.
 #[test]
-fn a_wrong_initial_value_length_or_padding_is_refused() {
+fn rejects_wrong_initial_value_length_or_padding() {
     let key = [7; 32];
     let secret = Secret::from_slice(&key);
     let plain = [0x11; 20];
-    let right = wrap_as_written(&key, initial_value(20), &padded(&plain));
-    assert!(unwrap(&secret, &right).is_ok_and(|found| found.matches(&plain)));
+    let valid = wrap_with_initial_value(&key, initial_value(20), &zero_pad(&plain));
+    assert!(unwrap(&secret, &valid).is_ok_and(|found| found.matches(&plain)));
 
     let mut other_constant = initial_value(20);
     other_constant[0] ^= 1;
-    let mut dirty = padded(&plain);
-    dirty[23] = 1;
+    let mut nonzero_padding = zero_pad(&plain);
+    nonzero_padding[23] = 1;
     let cases = [
         (
             "another constant",
-            wrap_as_written(&key, other_constant, &padded(&plain)),
+            wrap_with_initial_value(&key, other_constant, &zero_pad(&plain)),
         ),
         (
             "RFC 3394's constant",
-            wrap_as_written(&key, [0xa6; 8], &padded(&plain)),
+            wrap_with_initial_value(&key, [0xa6; 8], &zero_pad(&plain)),
         ),
         (
             "a length in the block before",
-            wrap_as_written(&key, initial_value(16), &padded(&plain)),
+            wrap_with_initial_value(&key, initial_value(16), &zero_pad(&plain)),
         ),
         (
             "a length beyond the blocks",
-            wrap_as_written(&key, initial_value(25), &padded(&plain)),
+            wrap_with_initial_value(&key, initial_value(25), &zero_pad(&plain)),
         ),
         (
             "a length of zero",
-            wrap_as_written(&key, initial_value(0), &padded(&plain)),
+            wrap_with_initial_value(&key, initial_value(0), &zero_pad(&plain)),
         ),
         (
             "a padding that is not zero",
-            wrap_as_written(&key, initial_value(20), &dirty),
+            wrap_with_initial_value(&key, initial_value(20), &nonzero_padding),
         ),
     ];
-    for (what, wrapped) in cases {
-        assert!(unwrap(&secret, &wrapped).is_err(), "{what}");
+    for (label, wrapped) in cases {
+        assert!(unwrap(&secret, &wrapped).is_err(), "{label}");
     }
 }
 
 #[test]
-fn a_key_of_one_block_is_one_encryption() {
+fn wraps_8_byte_key_with_single_block_encryption() {
     let key = [9; 32];
     let wrapped = wrap(&Secret::from_slice(&key), b"12345678").expect("fits");
     let block: [u8; 16] = wrapped.try_into().expect("one block");

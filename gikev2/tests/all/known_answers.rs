@@ -14,7 +14,7 @@ use gikev2::exchange::encrypted;
 use gikev2::keys::group::RekeySaKeys;
 use gikev2::keys::ike_sa::{IkeSaKeys, KeySeed};
 use gikev2::rekey::sender::{self, KeyUpdate, RekeyMessage};
-use gikev2::wire::message::write_clear;
+use gikev2::wire::message::write_unencrypted;
 use gikev2::wire::*;
 use test_support::constant_entropy;
 
@@ -69,11 +69,11 @@ const REKEY_WIRE: &str = "\
     a7afac242a8f977df4cb36df5cb879b4ee10f9b764f3a976949bc32a864472f2b28e9825fa4e09fcc87748079bb0c385e7c7\
     cbcc80299a";
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("hexadecimal")
 }
 
-fn counting(first: u8, length: u8) -> Vec<u8> {
+fn sequential_bytes(first: u8, length: u8) -> Vec<u8> {
     (first..first + length).collect()
 }
 
@@ -89,19 +89,19 @@ fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
 
 fn ike_sa_keys() -> IkeSaKeys {
     let (_, _, shared) = shared_secret();
-    let (ni, nr) = (counting(0xa0, 32), counting(0xc0, 32));
+    let (ni, nr) = (sequential_bytes(0xa0, 32), sequential_bytes(0xc0, 32));
     let seed = KeySeed {
-        initiator_spi: &octets("0102030405060708"),
-        responder_spi: &octets("1112131415161718"),
+        initiator_spi: &decode_hex("0102030405060708"),
+        responder_spi: &decode_hex("1112131415161718"),
         initiator_nonce: &ni,
         responder_nonce: &nr,
     };
-    IkeSaKeys::initial(Prf::HmacSha256, AeadAlgorithm::AesGcm256, &seed, &shared)
+    IkeSaKeys::derive_initial(Prf::HmacSha256, AeadAlgorithm::AesGcm256, &seed, &shared)
         .expect("derivable")
 }
 
 #[test]
-fn x25519_gives_the_known_public_values_and_secret() {
+fn x25519_matches_known_answer() {
     let (initiator, responder, shared) = shared_secret();
     assert_eq!(
         hex::encode(initiator.public_value()),
@@ -111,13 +111,13 @@ fn x25519_gives_the_known_public_values_and_secret() {
         hex::encode(responder.public_value()),
         "0faa684ed28867b97f4a6a2dee5df8ce974e76b7018e3f22a1c4cf2678570f20"
     );
-    assert!(shared.matches(&octets(
+    assert!(shared.matches(&decode_hex(
         "9e004098efc091d4ec2663b4e9f5cfd4d7064571690b4bea97ab146ab9f35056"
     )));
 }
 
 #[test]
-fn the_keys_of_the_ike_sa_are_the_known_ones() {
+fn ike_sa_keys_match_known_answer() {
     let keys = ike_sa_keys();
     let expect = |secret: &Secret, value: &str| assert_eq!(hex::encode(secret.as_bytes()), value);
     expect(
@@ -129,11 +129,11 @@ fn the_keys_of_the_ike_sa_are_the_known_ones() {
         "6fe02527d052d7ccf00f9ed4f2caabdc143825444d892cf4c74ea30b6ee485ec945bee5e",
     );
     expect(
-        &keys.initiator_proof,
+        &keys.initiator_auth,
         "511b6d95544c5985350cf353e88ff9d40cfb65b77443cb2a33809f5637c2c5be",
     );
     expect(
-        &keys.responder_proof,
+        &keys.responder_auth,
         "c36097f298e923932057405d508eee8170afdc57e0861b0ef23dc7a26bfa9d18",
     );
     expect(
@@ -143,30 +143,30 @@ fn the_keys_of_the_ike_sa_are_the_known_ones() {
 }
 
 #[test]
-fn authentication_with_a_pre_shared_key_is_the_known_one() {
+fn psk_auth_matches_known_answer() {
     let keys = ike_sa_keys();
     let prf = Prf::HmacSha256;
     let mac = |name: &str, key: &Secret| {
         prf.compute(key.as_bytes(), &[&Identification::fqdn(name).body()])
     };
-    let initiator = mac("gm1.example.org", &keys.initiator_proof);
-    let responder = mac("gcks.example.org", &keys.responder_proof);
-    assert!(initiator.matches(&octets(
+    let initiator = mac("gm1.example.org", &keys.initiator_auth);
+    let responder = mac("gcks.example.org", &keys.responder_auth);
+    assert!(initiator.matches(&decode_hex(
         "170c29d704ae0dce81b6ffce3fd73dcea7b5a2acd29c0b41abd3bef0617cada3"
     )));
-    assert!(responder.matches(&octets(
+    assert!(responder.matches(&decode_hex(
         "f300c44e6cd95c18c86dee4c98985bd18f929c8cae9413b25ab7d255454e4136"
     )));
     let padded = prf.compute(b"correct horse battery staple", &[b"Key Pad for IKEv2"]);
-    let proof = prf.compute(
+    let auth = prf.compute(
         padded.as_bytes(),
         &[
-            &octets(INIT_REQUEST),
-            &counting(0xc0, 32),
+            &decode_hex(INIT_REQUEST),
+            &sequential_bytes(0xc0, 32),
             initiator.as_bytes(),
         ],
     );
-    assert!(proof.matches(&octets(
+    assert!(auth.matches(&decode_hex(
         "90e65311827c013735b470aefd63db07b6442968b4d6b1eb3560af03ed15f64d"
     )));
 }
@@ -174,7 +174,7 @@ fn authentication_with_a_pre_shared_key_is_the_known_one() {
 #[test]
 fn nat_detection_hashes_spis_address_and_port() {
     let hash = sha1(&[
-        &octets("0102030405060708"),
+        &decode_hex("0102030405060708"),
         &[0; 8],
         &[192, 0, 2, 21],
         &500_u16.to_be_bytes(),
@@ -186,32 +186,35 @@ fn nat_detection_hashes_spis_address_and_port() {
 }
 
 #[test]
-fn ike_sa_init_messages_are_read_and_written_octet_by_octet() {
+fn ike_sa_init_messages_round_trip() {
     for text in [INIT_REQUEST, INIT_RESPONSE] {
-        let datagram = octets(text);
+        let datagram = decode_hex(text);
         let message = Message::parse(&datagram).expect("well-formed");
         assert!(message.protected.is_none());
-        assert_eq!(write_clear(&message.header, &message.clear), Ok(datagram));
+        assert_eq!(
+            write_unencrypted(&message.header, &message.unencrypted),
+            Ok(datagram)
+        );
     }
 }
 
-fn open(datagram: &[u8], key: &AeadKey) -> (Header, Chain) {
+fn open(datagram: &[u8], key: &AeadKey) -> (Header, PayloadChain) {
     let message = Message::parse(datagram).expect("well-formed");
-    let Some(Protected::Whole(payload)) = message.protected else {
+    let Some(ProtectedPayload::Unfragmented(payload)) = message.protected else {
         panic!("one SK payload expected")
     };
     (message.header, payload.open(key).expect("authentic"))
 }
 
 #[test]
-fn gsa_auth_request_opens_to_the_known_chain_and_seals_back() {
+fn gsa_auth_request_matches_known_answer() {
     let keys = ike_sa_keys();
-    let datagram = octets(AUTH_WIRE);
+    let datagram = decode_hex(AUTH_WIRE);
     let (header, chain) = open(&datagram, &keys.initiator_encryption);
-    assert_eq!(hex::encode(&*chain.octets), AUTH_INNER);
+    assert_eq!(hex::encode(&*chain.bytes), AUTH_INNER);
     assert_eq!(
-        Chain::write(&chain.parse().expect("well-formed")).map(|again| again.octets),
-        Ok(chain.octets.clone())
+        PayloadChain::write(&chain.parse().expect("well-formed")).map(|again| again.bytes),
+        Ok(chain.bytes.clone())
     );
     let iv = 1_u64.to_be_bytes();
     assert_eq!(
@@ -223,32 +226,32 @@ fn gsa_auth_request_opens_to_the_known_chain_and_seals_back() {
 /// Both policies, all attributes and both key bags must round-trip, and the sealed response must
 /// have the known hash.
 #[test]
-fn gsa_auth_response_is_the_known_one() {
-    let policy_and_keys = Chain {
+fn gsa_auth_response_matches_known_answer() {
+    let policy_and_keys = PayloadChain {
         first: PayloadType::GROUP_SECURITY_ASSOCIATION,
-        octets: octets(GSA_AND_KD).into(),
+        bytes: decode_hex(GSA_AND_KD).into(),
     };
     let mut payloads = vec![
         Payload::IdentificationResponder(Identification::fqdn("gcks.example.org")),
-        Payload::Authentication(Authentication::SharedKey(octets(
+        Payload::Authentication(Authentication::SharedKey(decode_hex(
             "9bacacab974d63e66663ea1d558adcf535fb7ada048ae4dcc28707e9fe7577c2",
         ))),
     ];
     let parsed = policy_and_keys.parse().expect("well-formed");
     assert_eq!(
-        Chain::write(&parsed).map(|again| again.octets),
-        Ok(policy_and_keys.octets)
+        PayloadChain::write(&parsed).map(|again| again.bytes),
+        Ok(policy_and_keys.bytes)
     );
     payloads.extend(parsed);
     let header = Header {
-        initiator_spi: IkeSpi(octets("0102030405060708").try_into().expect("8 bytes")),
-        responder_spi: IkeSpi(octets("1112131415161718").try_into().expect("8 bytes")),
+        initiator_spi: IkeSpi(decode_hex("0102030405060708").try_into().expect("8 bytes")),
+        responder_spi: IkeSpi(decode_hex("1112131415161718").try_into().expect("8 bytes")),
         next_payload: PayloadType::ENCRYPTED,
         exchange: ExchangeType::GSA_AUTH,
         flags: Flags::new(false, true),
         message_id: 1,
     };
-    let chain = Chain::write(&payloads).expect("fits");
+    let chain = PayloadChain::write(&payloads).expect("fits");
     let datagram = encrypted::seal(
         &header,
         &ike_sa_keys().responder_encryption,
@@ -265,18 +268,18 @@ fn gsa_auth_response_is_the_known_one() {
 
 /// Returns the Ed25519 private key from RFC 8032 test 1.
 fn rfc_8032_key() -> PrivateKey {
-    let mut der = octets("302e020100300506032b657004220420");
-    der.extend(octets(
+    let mut der = decode_hex("302e020100300506032b657004220420");
+    der.extend(decode_hex(
         "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60",
     ));
     PrivateKey::from_pkcs8(&der).expect("Ed25519")
 }
 
 #[test]
-fn gsa_rekey_is_built_octet_by_octet() {
-    let chain = Chain {
+fn gsa_rekey_matches_known_answer() {
+    let chain = PayloadChain {
         first: PayloadType::GROUP_SECURITY_ASSOCIATION,
-        octets: octets(REKEY_INNER).into(),
+        bytes: decode_hex(REKEY_INNER).into(),
     };
     let payloads = chain.parse().expect("well-formed");
     let mut gsa = None;
@@ -288,9 +291,12 @@ fn gsa_rekey_is_built_octet_by_octet() {
             _ => {}
         }
     }
-    let keys = RekeySaKeys::new(AeadAlgorithm::AesGcm256, &Secret::new(counting(0, 68)))
-        .expect("68 bytes");
-    let data_key = Secret::new(counting(0xc0, 36));
+    let keys = RekeySaKeys::new(
+        AeadAlgorithm::AesGcm256,
+        &Secret::new(sequential_bytes(0, 68)),
+    )
+    .expect("68 bytes");
+    let data_key = Secret::new(sequential_bytes(0xc0, 36));
     let message = RekeyMessage {
         spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
         message_id: 5,
@@ -314,7 +320,7 @@ fn gsa_rekey_is_built_octet_by_octet() {
 #[test]
 fn every_truncation_of_a_known_message_is_an_error() {
     for text in [INIT_REQUEST, AUTH_WIRE, REKEY_WIRE] {
-        let datagram = octets(text);
+        let datagram = decode_hex(text);
         for length in 0..datagram.len() {
             assert!(
                 Message::parse(&datagram[..length]).is_err(),
@@ -323,18 +329,18 @@ fn every_truncation_of_a_known_message_is_an_error() {
         }
     }
     for text in [AUTH_INNER, GSA_AND_KD, REKEY_INNER] {
-        let chain = octets(text);
+        let chain = decode_hex(text);
         for length in 1..chain.len() {
             let first = if text == AUTH_INNER {
                 PayloadType::IDENTIFICATION_INITIATOR
             } else {
                 PayloadType::GROUP_SECURITY_ASSOCIATION
             };
-            let cut = Chain {
+            let truncated = PayloadChain {
                 first,
-                octets: chain[..length].to_vec().into(),
+                bytes: chain[..length].to_vec().into(),
             };
-            assert!(cut.parse().is_err(), "{length} bytes");
+            assert!(truncated.parse().is_err(), "{length} bytes");
         }
     }
 }

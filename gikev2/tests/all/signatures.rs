@@ -32,7 +32,7 @@ fn public_key(signer: &PrivateKey) -> PublicKey {
 }
 
 /// Returns one key of each type, with the signature algorithms that it supports.
-fn kinds() -> [(PrivateKey, Vec<SignatureAlgorithm>); 4] {
+fn keys_of_each_type() -> [(PrivateKey, Vec<SignatureAlgorithm>); 4] {
     use SignatureAlgorithm as Algorithm;
     let generated = |algorithm| {
         let key = KeyPair::generate_for(algorithm).expect("a key pair");
@@ -57,8 +57,8 @@ fn kinds() -> [(PrivateKey, Vec<SignatureAlgorithm>); 4] {
 }
 
 #[test]
-fn every_kind_of_key_verifies_its_own_signatures_and_nothing_else() {
-    for (signer, _) in kinds() {
+fn every_key_type_verifies_only_valid_signatures() {
+    for (signer, _) in keys_of_each_type() {
         let key = public_key(&signer);
         let identifier = signer.algorithm().algorithm_identifier();
         let signature = signer.sign(MESSAGE).expect("signed");
@@ -79,22 +79,22 @@ fn every_kind_of_key_verifies_its_own_signatures_and_nothing_else() {
 }
 
 #[test]
-fn a_key_is_only_used_with_algorithms_of_its_kind() {
-    for (signer, fitting) in kinds() {
+fn rejects_algorithm_for_wrong_key_type() {
+    for (signer, supported) in keys_of_each_type() {
         let key = public_key(&signer);
         for algorithm in SignatureAlgorithm::ALL {
             let identifier = algorithm.algorithm_identifier();
-            assert_eq!(key.supports(identifier), fitting.contains(&algorithm));
-            if !fitting.contains(&algorithm) {
-                let refused = key.verify(identifier, MESSAGE, &[0; 64]);
-                assert_eq!(refused, Err(SignatureError::Algorithm));
+            assert_eq!(key.supports(identifier), supported.contains(&algorithm));
+            if !supported.contains(&algorithm) {
+                let result = key.verify(identifier, MESSAGE, &[0; 64]);
+                assert_eq!(result, Err(SignatureError::Algorithm));
             }
         }
     }
 }
 
 #[test]
-fn algorithms_outside_of_the_list_do_not_exist() {
+fn rejects_unsupported_signature_algorithms() {
     let rsa = public_key(&signer(&rsa_pkcs8()));
     let list = [
         ("PKCS#1 v1.5 with SHA-1", "300d06092a864886f70d0101050500"),
@@ -125,7 +125,7 @@ fn algorithms_outside_of_the_list_do_not_exist() {
 
 /// Compares the algorithm identifiers of RFC 7427 Appendix A with those encoded by the `rsa` crate.
 #[test]
-fn pss_identifiers_are_those_of_another_encoder() {
+fn pss_identifiers_match_independent_encoder() {
     let encoded = |identifier: AlgorithmIdentifierOwned| identifier.to_der().expect("encodable");
     let sha256 = encoded(get_default_pss_signature_algo_id::<Sha256>().expect("parameters"));
     let sha384 = encoded(get_default_pss_signature_algo_id::<Sha384>().expect("parameters"));
@@ -143,7 +143,7 @@ fn pss_identifiers_are_those_of_another_encoder() {
 }
 
 #[test]
-fn pss_signatures_of_both_implementations_verify_with_the_other() {
+fn pss_signatures_interoperate_with_rsa_crate() {
     let der = rsa_pkcs8();
     let ours = signer(&der);
     let theirs = rsa::PrivateKey::from_pkcs8_der(&der).expect("a key");
@@ -183,7 +183,7 @@ fn pss_signatures_of_both_implementations_verify_with_the_other() {
 
 /// Uses an RSA key whose SPKI parameters restrict it to RSASSA-PSS with SHA-256 (RFC 4055 §3.1).
 #[test]
-fn a_key_bound_to_pss_with_sha_256_is_held_to_it() {
+fn enforces_pss_parameters_of_restricted_key() {
     let ours = signer(&rsa_pkcs8());
     let mut spki = SubjectPublicKeyInfoOwned::from_der(ours.public_key_spki()).expect("a key");
     spki.algorithm = get_default_pss_signature_algo_id::<Sha256>().expect("parameters");
@@ -207,7 +207,7 @@ fn a_key_bound_to_pss_with_sha_256_is_held_to_it() {
 }
 
 /// Builds an RSA SubjectPublicKeyInfo whose modulus consists of `bits` one bits.
-fn spki_of_modulus(bits: usize) -> Vec<u8> {
+fn rsa_spki_with_bits(bits: usize) -> Vec<u8> {
     fn tlv(tag: u8, content: &[u8]) -> Vec<u8> {
         let length = u16::try_from(content.len()).expect("short").to_be_bytes();
         [&[tag, 0x82], length.as_slice(), content].concat()
@@ -223,25 +223,25 @@ fn spki_of_modulus(bits: usize) -> Vec<u8> {
 fn rsa_keys_have_at_least_2048_and_at_most_8192_bits() {
     for bits in [1024, 2040] {
         assert_eq!(
-            PublicKey::from_spki(&spki_of_modulus(bits)),
+            PublicKey::from_spki(&rsa_spki_with_bits(bits)),
             Err(SignatureError::WeakKey { bits })
         );
     }
     for bits in [2048, 3072, 4096, 8192] {
         assert!(
-            PublicKey::from_spki(&spki_of_modulus(bits)).is_ok(),
+            PublicKey::from_spki(&rsa_spki_with_bits(bits)).is_ok(),
             "{bits} bits"
         );
     }
     for bits in [8200, 16_384] {
-        let refused = PublicKey::from_spki(&spki_of_modulus(bits));
-        assert_eq!(refused, Err(SignatureError::PublicKey), "{bits} bits");
+        let result = PublicKey::from_spki(&rsa_spki_with_bits(bits));
+        assert_eq!(result, Err(SignatureError::PublicKey), "{bits} bits");
     }
 }
 
 #[test]
-fn keys_of_other_kinds_and_damaged_keys_are_refused() {
-    for (signer, _) in kinds() {
+fn rejects_unsupported_and_malformed_keys() {
+    for (signer, _) in keys_of_each_type() {
         let spki = signer.public_key_spki();
         for length in 0..spki.len() {
             assert!(PublicKey::from_spki(&spki[..length]).is_err());
@@ -275,7 +275,7 @@ fn keys_of_other_kinds_and_damaged_keys_are_refused() {
 }
 
 #[test]
-fn every_algorithm_names_the_hash_a_peer_must_have_announced() {
+fn every_algorithm_maps_to_its_hash_algorithm_id() {
     for algorithm in SignatureAlgorithm::ALL {
         let identifier = algorithm.algorithm_identifier();
         assert!(

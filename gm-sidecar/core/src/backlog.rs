@@ -11,23 +11,23 @@ use crate::ip::header::Header;
 use crate::ip::virtio;
 
 /// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
-const READ: usize = virtio::LENGTH + 65_536;
+const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
 /// Minimum size in bytes of a bulk packet. Sealing such a packet takes long enough that other flows
 /// should not wait for it.
-const LONG: usize = 16_384;
+const MIN_BULK_LEN: usize = 16_384;
 /// Maximum number of queued packets. Further packets stay in the TUN device.
-const MOST: usize = 64;
+const MAX_QUEUED_PACKETS: usize = 64;
 
 /// Queue of packets that were read from the TUN device but not yet sent.
 #[derive(Default)]
 pub struct Backlog {
-    flows: VecDeque<Waiting>,
+    flows: VecDeque<FlowQueue>,
     count: usize,
     free: Vec<Box<[u8]>>,
 }
 
 /// The packets of one flow, in order, with their lengths.
-struct Waiting {
+struct FlowQueue {
     flow: u64,
     packets: VecDeque<(Box<[u8]>, usize)>,
 }
@@ -39,33 +39,33 @@ impl Backlog {
     }
 
     /// Returns the buffer to read the next packet into, or `None` if the queue is full.
-    pub fn room(&mut self) -> Option<&mut [u8]> {
-        if self.count >= MOST {
+    pub fn read_buffer(&mut self) -> Option<&mut [u8]> {
+        if self.count >= MAX_QUEUED_PACKETS {
             return None;
         }
         if self.free.is_empty() {
-            self.free.push(vec![0; READ].into_boxed_slice());
+            self.free.push(vec![0; READ_BUFFER_LEN].into_boxed_slice());
         }
-        self.free.last_mut().map(|room| &mut **room)
+        self.free.last_mut().map(|buffer| &mut **buffer)
     }
 
     /// Queues the packet of `length` bytes that was read into [`Self::read_buffer`]. If the packet
     /// is small and its flow has nothing queued, returns it for immediate sending instead.
-    pub fn take(&mut self, length: usize) -> Option<&mut [u8]> {
-        let is_long = length >= LONG;
+    pub fn enqueue(&mut self, length: usize) -> Option<&mut [u8]> {
+        let is_bulk = length >= MIN_BULK_LEN;
         let packet = self.free.last()?.get(..length)?;
-        if !is_long && self.flows.is_empty() {
+        if !is_bulk && self.flows.is_empty() {
             return self.free.last_mut()?.get_mut(..length);
         }
-        let flow = flow(packet);
-        let known = self.flows.iter_mut().find(|waiting| waiting.flow == flow);
-        if known.is_none() && !is_long {
+        let flow = flow_hash(packet);
+        let existing = self.flows.iter_mut().find(|queue| queue.flow == flow);
+        if existing.is_none() && !is_bulk {
             return self.free.last_mut()?.get_mut(..length);
         }
         let packet = (self.free.pop()?, length);
-        match known {
-            Some(waiting) => waiting.packets.push_back(packet),
-            None => self.flows.push_back(Waiting {
+        match existing {
+            Some(queue) => queue.packets.push_back(packet),
+            None => self.flows.push_back(FlowQueue {
                 flow,
                 packets: [packet].into(),
             }),
@@ -80,7 +80,7 @@ impl Backlog {
         let (packet, length) = first.packets.pop_front()?;
         self.count -= 1;
         if !first.packets.is_empty() {
-            if length >= LONG {
+            if length >= MIN_BULK_LEN {
                 self.flows.push_back(first);
             } else {
                 self.flows.push_front(first);
@@ -91,7 +91,7 @@ impl Backlog {
     }
 
     /// Returns whether more than one unused buffer is allocated.
-    pub fn is_large(&self) -> bool {
+    pub fn has_spare_buffers(&self) -> bool {
         self.free.len() > 1
     }
 
@@ -104,10 +104,10 @@ impl Backlog {
 
 /// Returns the flow hash of a packet that starts with a virtio header, or 0 if the IP header is
 /// malformed.
-fn flow(read: &[u8]) -> u64 {
-    let header = read.get(virtio::LENGTH..).map(Header::parse);
+fn flow_hash(read: &[u8]) -> u64 {
+    let header = read.get(virtio::HEADER_LEN..).map(Header::parse);
     match header {
-        Some(Ok(header)) => Flow::of(&header).hash(),
+        Some(Ok(header)) => Flow::from_header(&header).hash(),
         _ => 0,
     }
 }
@@ -118,20 +118,20 @@ mod tests {
 
     /// Enqueues a UDP packet from `port` whose last byte is `mark`. Returns whether the packet
     /// bypassed the queue.
-    fn arrive(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
-        let room = backlog.room().expect("queue is not full");
-        let packet = &mut room[virtio::LENGTH..length];
+    fn enqueue_packet(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
+        let buffer = backlog.read_buffer().expect("queue is not full");
+        let packet = &mut buffer[virtio::HEADER_LEN..length];
         packet[..28].fill(0);
         packet[0] = 0x45;
         packet[9] = 17;
         packet[21] = port;
-        let total = u16::try_from(length - virtio::LENGTH).expect("an IPv4 packet");
+        let total = u16::try_from(length - virtio::HEADER_LEN).expect("an IPv4 packet");
         packet[2..4].copy_from_slice(&total.to_be_bytes());
-        room[length - 1] = mark;
-        backlog.take(length).is_some()
+        buffer[length - 1] = mark;
+        backlog.enqueue(length).is_some()
     }
 
-    fn rest(backlog: &mut Backlog) -> Vec<u8> {
+    fn drain(backlog: &mut Backlog) -> Vec<u8> {
         let mut marks = Vec::new();
         while let Some(packet) = backlog.pop() {
             marks.push(*packet.last().expect("a byte"));
@@ -140,38 +140,41 @@ mod tests {
     }
 
     #[test]
-    fn a_short_packet_passes_those_of_streams_and_none_of_its_own_flow() {
+    fn small_packet_overtakes_only_other_flows() {
         let mut backlog = Backlog::default();
-        assert!(arrive(&mut backlog, 1, 100, 0), "nothing waits");
-        assert!(!arrive(&mut backlog, 1, 60_000, 1));
-        assert!(arrive(&mut backlog, 2, 100, 0), "another flow");
-        assert!(!arrive(&mut backlog, 1, 100, 2), "the same flow");
-        assert_eq!(rest(&mut backlog), [1, 2]);
-        assert!(arrive(&mut backlog, 1, 100, 0), "nothing waits any more");
+        assert!(enqueue_packet(&mut backlog, 1, 100, 0), "nothing waits");
+        assert!(!enqueue_packet(&mut backlog, 1, 60_000, 1));
+        assert!(enqueue_packet(&mut backlog, 2, 100, 0), "another flow");
+        assert!(!enqueue_packet(&mut backlog, 1, 100, 2), "the same flow");
+        assert_eq!(drain(&mut backlog), [1, 2]);
+        assert!(
+            enqueue_packet(&mut backlog, 1, 100, 0),
+            "nothing waits any more"
+        );
     }
 
     #[test]
-    fn streams_take_turns_and_keep_their_order() {
+    fn bulk_flows_are_served_round_robin_in_order() {
         let mut backlog = Backlog::default();
         for mark in [10, 11, 12] {
-            arrive(&mut backlog, 1, 60_000, mark);
+            enqueue_packet(&mut backlog, 1, 60_000, mark);
         }
         for mark in [20, 21] {
-            arrive(&mut backlog, 2, 60_000, mark);
+            enqueue_packet(&mut backlog, 2, 60_000, mark);
         }
-        assert_eq!(rest(&mut backlog), [10, 20, 11, 21, 12]);
+        assert_eq!(drain(&mut backlog), [10, 20, 11, 21, 12]);
     }
 
     #[test]
-    fn what_waits_is_bounded_and_its_memory_is_given_back() {
+    fn queue_is_bounded_and_shrinks() {
         let mut backlog = Backlog::default();
-        for _ in 0..MOST {
-            arrive(&mut backlog, 1, LONG, 1);
+        for _ in 0..MAX_QUEUED_PACKETS {
+            enqueue_packet(&mut backlog, 1, MIN_BULK_LEN, 1);
         }
-        assert!(backlog.room().is_none());
-        assert_eq!(rest(&mut backlog).len(), MOST);
-        assert!(backlog.is_large());
+        assert!(backlog.read_buffer().is_none());
+        assert_eq!(drain(&mut backlog).len(), MAX_QUEUED_PACKETS);
+        assert!(backlog.has_spare_buffers());
         backlog.shrink();
-        assert!(!backlog.is_large() && backlog.room().is_some());
+        assert!(!backlog.has_spare_buffers() && backlog.read_buffer().is_some());
     }
 }

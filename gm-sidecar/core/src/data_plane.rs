@@ -33,7 +33,7 @@ pub struct Group {
     pub rules: Vec<Rule>,
     /// During an access list transition, the old or new list that peers may have used instead of
     /// `rules` to select a packet's SA.
-    pub other_list: Option<Vec<Rule>>,
+    pub transition_rules: Option<Vec<Rule>>,
     /// The group's pseudotime; required by SAs with a time window.
     pub pseudotime: Option<Pseudotime>,
 }
@@ -88,7 +88,7 @@ pub struct SecurityAssociation {
     /// This member's Sender-IDs, one per send queue. Empty if the member may not send with this SA.
     pub sender_ids: Vec<SenderId>,
     /// Maximum number of inner bytes that this member may send with the SA. `None` means unlimited.
-    pub volume: Option<u64>,
+    pub byte_limit: Option<u64>,
     /// Time at which senders start using the SA.
     pub activate_at: Instant,
     /// Time at which senders stop using the SA.
@@ -120,7 +120,7 @@ impl AntiReplay {
     };
 
     /// Returns settings that enable both the pseudotime window and the per-sender replay window.
-    pub const fn time(window: Duration) -> Self {
+    pub const fn with_time_window(window: Duration) -> Self {
         Self {
             time_window: Some(window),
             sender_window: true,

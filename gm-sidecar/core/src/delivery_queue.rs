@@ -13,19 +13,19 @@ use crate::ip::header::Header;
 use crate::ip::protocol;
 
 /// Maximum number of bytes returned by one receive call: the largest datagram or GRO batch.
-pub const RECEIVE: usize = 65_536;
+pub const MAX_RECEIVE_LEN: usize = 65_536;
 /// Number of packets at which a receive buffer counts as full.
-pub const MOST_PACKETS: usize = 256;
+pub const MAX_PACKETS: usize = 256;
 /// Minimum packet size in bytes for a TCP segment to count as bulk traffic.
-const FULL_SEGMENT: usize = 1000;
+const MIN_BULK_LEN: usize = 1000;
 /// Maximum number of queued receive buffers (6 MB in total). Further datagrams stay in the socket.
-const MOST_ROOMS: usize = 48;
+const MAX_QUEUED_BUFFERS: usize = 48;
 /// Number of flow hash buckets. Flows that collide are queued together.
-const FLOWS: usize = 1024;
+const FLOW_BUCKETS: usize = 1024;
 
 /// Buffer in which datagrams are received back to back and decrypted in place. It holds two full
 /// bursts, which are delivered as one coalesced packet.
-pub struct Room {
+pub struct ReceiveBuffer {
     pub buffer: Box<[u8]>,
     /// Number of bytes of `buffer` in use.
     pub used: usize,
@@ -33,18 +33,18 @@ pub struct Room {
     pub inner: Vec<Range<usize>>,
 }
 
-impl Room {
+impl ReceiveBuffer {
     fn new() -> Self {
         Self {
-            buffer: vec![0; 2 * RECEIVE].into_boxed_slice(),
+            buffer: vec![0; 2 * MAX_RECEIVE_LEN].into_boxed_slice(),
             used: 0,
-            inner: Vec::with_capacity(2 * MOST_PACKETS),
+            inner: Vec::with_capacity(2 * MAX_PACKETS),
         }
     }
 
     /// Returns whether the buffer may lack space for another receive call.
     pub fn is_full(&self) -> bool {
-        self.used > RECEIVE || self.inner.len() >= MOST_PACKETS
+        self.used > MAX_RECEIVE_LEN || self.inner.len() >= MAX_PACKETS
     }
 
     fn deliver(&mut self, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
@@ -56,11 +56,11 @@ impl Room {
 
 /// Packets that were decrypted and have not been delivered.
 pub struct DeliveryQueue {
-    full: VecDeque<Room>,
-    last: Room,
+    full: VecDeque<ReceiveBuffer>,
+    current: ReceiveBuffer,
     /// Number of queued packets at the start of `current`. Later packets have not been classified
     /// yet.
-    waiting: usize,
+    queued: usize,
     /// Whether the queue has overflowed. Decrypting ahead would then only waste CPU cache, so it is
     /// disabled until the socket is drained.
     overrun: bool,
@@ -68,21 +68,21 @@ pub struct DeliveryQueue {
     delivered: u64,
     /// For each flow bucket, the value that `delivered` reaches once the flow's last queued packet
     /// has been delivered.
-    gone_after: Box<[u64]>,
-    passing: Vec<Range<usize>>,
-    free: Vec<Room>,
+    drained_after: Box<[u64]>,
+    bypassing: Vec<Range<usize>>,
+    free: Vec<ReceiveBuffer>,
 }
 
 impl Default for DeliveryQueue {
     fn default() -> Self {
         Self {
             full: VecDeque::new(),
-            last: Room::new(),
-            waiting: 0,
+            current: ReceiveBuffer::new(),
+            queued: 0,
             overrun: false,
             delivered: 0,
-            gone_after: vec![0; FLOWS].into_boxed_slice(),
-            passing: Vec::new(),
+            drained_after: vec![0; FLOW_BUCKETS].into_boxed_slice(),
+            bypassing: Vec::new(),
             free: Vec::new(),
         }
     }
@@ -91,61 +91,63 @@ impl Default for DeliveryQueue {
 impl DeliveryQueue {
     /// Returns whether no packet is queued.
     pub fn is_empty(&self) -> bool {
-        self.waiting == 0 && self.full.is_empty()
+        self.queued == 0 && self.full.is_empty()
     }
 
     /// Returns the buffer to receive the next packets into. After an overflow, returns `None` until
     /// the queue has drained.
-    pub fn room(&mut self) -> Option<&mut Room> {
-        self.overrun |= self.full.len() >= MOST_ROOMS;
-        (!self.overrun || self.is_empty()).then_some(&mut self.last)
+    pub fn receive_buffer(&mut self) -> Option<&mut ReceiveBuffer> {
+        self.overrun |= self.full.len() >= MAX_QUEUED_BUFFERS;
+        (!self.overrun || self.is_empty()).then_some(&mut self.current)
     }
 
     /// Queues the bulk packets that were added to [`Self::receive_buffer`] and delivers the rest
     /// immediately. `more` indicates that the socket may hold more datagrams.
-    pub fn take(&mut self, more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
+    pub fn enqueue(&mut self, more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
         if self.is_empty() && (!more || self.overrun) {
             self.overrun &= more;
-            return self.last.deliver(deliver);
+            return self.current.deliver(deliver);
         }
-        let gone_after = self.delivered + self.full.len() as u64 + 1;
-        let Room { buffer, inner, .. } = &mut self.last;
-        let passes = |place: &mut Range<usize>| {
-            let Some(Ok(header)) = buffer.get(place.clone()).map(Header::parse) else {
+        let drained_after = self.delivered + self.full.len() as u64 + 1;
+        let ReceiveBuffer { buffer, inner, .. } = &mut self.current;
+        let bypasses_queue = |range: &mut Range<usize>| {
+            let Some(Ok(header)) = buffer.get(range.clone()).map(Header::parse) else {
                 return true;
             };
             if header.protocol != protocol::TCP {
                 return true;
             }
-            let flow = &mut self.gone_after[Flow::of(&header).hash() as usize % FLOWS];
-            let waits = place.len() >= FULL_SEGMENT || *flow > self.delivered;
-            if waits {
-                *flow = gone_after;
+            let flow =
+                &mut self.drained_after[Flow::from_header(&header).hash() as usize % FLOW_BUCKETS];
+            let must_queue = range.len() >= MIN_BULK_LEN || *flow > self.delivered;
+            if must_queue {
+                *flow = drained_after;
             }
-            !waits
+            !must_queue
         };
-        self.passing.clear();
-        self.passing
-            .extend(inner.extract_if(self.waiting.., passes));
-        deliver(buffer, &self.passing);
-        self.waiting = inner.len();
-        if self.waiting == 0 {
-            self.last.used = 0;
-        } else if self.last.is_full() {
-            let next = self.free.pop().unwrap_or_else(Room::new);
-            self.full.push_back(std::mem::replace(&mut self.last, next));
-            self.waiting = 0;
+        self.bypassing.clear();
+        self.bypassing
+            .extend(inner.extract_if(self.queued.., bypasses_queue));
+        deliver(buffer, &self.bypassing);
+        self.queued = inner.len();
+        if self.queued == 0 {
+            self.current.used = 0;
+        } else if self.current.is_full() {
+            let next = self.free.pop().unwrap_or_else(ReceiveBuffer::new);
+            self.full
+                .push_back(std::mem::replace(&mut self.current, next));
+            self.queued = 0;
         }
     }
 
     /// Delivers the oldest buffer of queued packets.
     pub fn pop(&mut self, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
-        if let Some(mut room) = self.full.pop_front() {
-            room.deliver(deliver);
-            self.free.push(room);
-        } else if self.waiting > 0 {
-            self.last.deliver(deliver);
-            self.waiting = 0;
+        if let Some(mut batch) = self.full.pop_front() {
+            batch.deliver(deliver);
+            self.free.push(batch);
+        } else if self.queued > 0 {
+            self.current.deliver(deliver);
+            self.queued = 0;
         } else {
             return;
         }
@@ -153,7 +155,7 @@ impl DeliveryQueue {
     }
 
     /// Returns whether unused buffers are allocated.
-    pub fn is_large(&self) -> bool {
+    pub fn has_spare_buffers(&self) -> bool {
         !self.free.is_empty()
     }
 
@@ -173,75 +175,89 @@ mod tests {
 
     /// Enqueues a TCP segment from `port` with `mark` as its IP ID. Returns the marks of the
     /// packets that were delivered immediately.
-    fn arrive(queue: &mut DeliveryQueue, port: u8, length: u16, mark: u16, more: bool) -> Vec<u16> {
-        let room = queue.room().expect("queue is not full");
-        let place = room.used..room.used + usize::from(length);
-        let packet = &mut room.buffer[place.clone()];
+    fn enqueue_packet(
+        queue: &mut DeliveryQueue,
+        port: u8,
+        length: u16,
+        mark: u16,
+        more: bool,
+    ) -> Vec<u16> {
+        let batch = queue.receive_buffer().expect("queue is not full");
+        let range = batch.used..batch.used + usize::from(length);
+        let packet = &mut batch.buffer[range.clone()];
         packet[..40].fill(0);
         (packet[0], packet[9], packet[21]) = (0x45, protocol::TCP, port);
         packet[2..4].copy_from_slice(&length.to_be_bytes());
         packet[4..6].copy_from_slice(&mark.to_be_bytes());
-        room.used = place.end;
-        room.inner.push(place);
+        batch.used = range.end;
+        batch.inner.push(range);
         let mut marks = Vec::new();
-        queue.take(more, note(&mut marks));
+        queue.enqueue(more, record_marks(&mut marks));
         marks
     }
 
-    fn note(marks: &mut Vec<u16>) -> impl FnOnce(&[u8], &[Range<usize>]) {
-        |buffer, places| {
+    fn record_marks(marks: &mut Vec<u16>) -> impl FnOnce(&[u8], &[Range<usize>]) {
+        |buffer, ranges| {
             let mark = |it: &Range<usize>| {
                 u16::from_be_bytes([buffer[it.start + 4], buffer[it.start + 5]])
             };
-            marks.extend(places.iter().map(mark));
+            marks.extend(ranges.iter().map(mark));
         }
     }
 
-    fn rest(queue: &mut DeliveryQueue) -> Vec<u16> {
+    fn drain(queue: &mut DeliveryQueue) -> Vec<u16> {
         let mut marks = Vec::new();
         while !queue.is_empty() {
-            queue.pop(note(&mut marks));
+            queue.pop(record_marks(&mut marks));
         }
         marks
     }
 
     #[test]
-    fn a_short_packet_passes_those_of_streams_and_none_of_its_own_flow() {
+    fn small_packet_overtakes_only_other_flows() {
         let mut queue = DeliveryQueue::default();
         assert_eq!(
-            arrive(&mut queue, 1, 1400, 1, false),
+            enqueue_packet(&mut queue, 1, 1400, 1, false),
             [1],
             "nothing else is there"
         );
-        assert_eq!(arrive(&mut queue, 1, 1400, 2, true), NONE);
-        assert_eq!(arrive(&mut queue, 2, 100, 3, false), [3], "another flow");
-        assert_eq!(arrive(&mut queue, 1, 100, 4, false), NONE, "the same flow");
-        assert_eq!(rest(&mut queue), [2, 4]);
+        assert_eq!(enqueue_packet(&mut queue, 1, 1400, 2, true), NONE);
         assert_eq!(
-            arrive(&mut queue, 1, 100, 5, true),
+            enqueue_packet(&mut queue, 2, 100, 3, false),
+            [3],
+            "another flow"
+        );
+        assert_eq!(
+            enqueue_packet(&mut queue, 1, 100, 4, false),
+            NONE,
+            "the same flow"
+        );
+        assert_eq!(drain(&mut queue), [2, 4]);
+        assert_eq!(
+            enqueue_packet(&mut queue, 1, 100, 5, true),
             [5],
             "nothing waits any more"
         );
     }
 
     #[test]
-    fn what_waits_is_bounded_and_its_memory_is_given_back() {
+    fn queue_is_bounded_and_shrinks() {
         let mut queue = DeliveryQueue::default();
-        for _ in 0..2 * MOST_ROOMS {
-            arrive(&mut queue, 1, 60_000, 0, true);
+        for _ in 0..2 * MAX_QUEUED_BUFFERS {
+            enqueue_packet(&mut queue, 1, 60_000, 0, true);
         }
-        assert!(queue.room().is_none());
-        assert_eq!(rest(&mut queue).len(), 2 * MOST_ROOMS);
+        assert!(queue.receive_buffer().is_none());
+        assert_eq!(drain(&mut queue).len(), 2 * MAX_QUEUED_BUFFERS);
         assert_eq!(
-            arrive(&mut queue, 1, 60_000, 1, true),
+            enqueue_packet(&mut queue, 1, 60_000, 1, true),
             [1],
             "the socket is still full"
         );
-        assert_eq!(arrive(&mut queue, 1, 60_000, 2, false), [2]);
-        assert!(arrive(&mut queue, 1, 60_000, 3, true).is_empty());
-        assert!(queue.is_large());
+        assert_eq!(enqueue_packet(&mut queue, 1, 60_000, 2, false), [2]);
+        assert!(enqueue_packet(&mut queue, 1, 60_000, 3, true).is_empty());
+        assert!(queue.has_spare_buffers());
         queue.shrink();
-        assert!(!queue.is_large());
+        assert!(!queue.has_spare_buffers());
     }
 
     proptest! {
@@ -251,12 +267,12 @@ mod tests {
         ) {
             let (mut queue, mut marks) = (DeliveryQueue::default(), Vec::new());
             for (mark, &(port, length, more, turn)) in (0..).zip(&steps) {
-                marks.extend(arrive(&mut queue, port, length, mark, more));
+                marks.extend(enqueue_packet(&mut queue, port, length, mark, more));
                 if turn == 0 {
-                    queue.pop(note(&mut marks));
+                    queue.pop(record_marks(&mut marks));
                 }
             }
-            marks.extend(rest(&mut queue));
+            marks.extend(drain(&mut queue));
             let mut sent: Vec<u16> = (0..).take(steps.len()).collect();
             for all in [&mut sent, &mut marks] {
                 all.sort_by_key(|mark| steps[usize::from(*mark)].0);

@@ -30,7 +30,7 @@ drop_reasons! {
     NoPolicy = "no_policy",
     /// Outbound: the packet matches a plaintext rule, but this path never sends unencrypted
     /// traffic.
-    PolicyClear = "policy_clear",
+    PolicyPlaintext = "policy_clear",
     /// Outbound: the policy requires encryption, but the group is receive-only.
     ReceiveOnly = "receive_only",
     /// Outbound: the policy requires encryption, but no key is active (none received yet, or all

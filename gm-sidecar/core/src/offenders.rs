@@ -9,9 +9,9 @@ use std::time::Instant;
 use crate::esp::SenderId;
 
 /// Maximum number of sources recorded per group.
-pub const MOST_OF_GROUP: usize = 50;
+pub const MAX_OFFENDERS_PER_GROUP: usize = 50;
 /// Maximum number of sources recorded across all groups.
-const MOST: usize = 4 * MOST_OF_GROUP;
+const MAX_OFFENDERS: usize = 4 * MAX_OFFENDERS_PER_GROUP;
 
 /// The reason that an offender's packet was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,7 +23,7 @@ pub enum Offence {
     /// The packet's sequence number is a duplicate or is older than the replay window.
     Replayed,
     /// The packet belongs to a protected flow but arrived unencrypted.
-    Clear,
+    Plaintext,
 }
 
 impl Offence {
@@ -33,7 +33,7 @@ impl Offence {
             Self::TooOld => "too_old",
             Self::TooNew => "too_new",
             Self::Replayed => "replayed",
-            Self::Clear => "clear",
+            Self::Plaintext => "clear",
         }
     }
 }
@@ -55,11 +55,11 @@ pub struct Offender {
 impl Offender {
     /// Returns whether both records have the same group, source and offence. The Sender-ID is
     /// ignored, because a member has one per queue.
-    fn is(&self, other: &Self) -> bool {
+    fn has_same_key(&self, other: &Self) -> bool {
         (self.group_id, self.source, self.offence) == (other.group_id, other.source, other.offence)
     }
 
-    fn join(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.packets = self.packets.saturating_add(other.packets);
         if other.last_seen >= self.last_seen {
             self.last_seen = other.last_seen;
@@ -75,28 +75,31 @@ pub struct Offenders(Vec<Offender>);
 impl Default for Offenders {
     fn default() -> Self {
         // Preallocate, so that dropping packets never allocates.
-        Self(Vec::with_capacity(MOST))
+        Self(Vec::with_capacity(MAX_OFFENDERS))
     }
 }
 
 impl Offenders {
     /// Records dropped packets. If the table is full, replaces the least recently seen source.
     pub fn add(&mut self, new: Offender) {
-        if let Some(known) = self.0.iter_mut().find(|known| known.is(&new)) {
-            known.join(&new);
+        if let Some(known) = self.0.iter_mut().find(|known| known.has_same_key(&new)) {
+            known.merge(&new);
             return;
         }
-        let of_group = self.0.iter().filter(|one| one.group_id == new.group_id);
-        let group_is_full = of_group.count() >= MOST_OF_GROUP;
-        if !group_is_full && self.0.len() < MOST {
+        let of_group = self
+            .0
+            .iter()
+            .filter(|offender| offender.group_id == new.group_id);
+        let group_is_full = of_group.count() >= MAX_OFFENDERS_PER_GROUP;
+        if !group_is_full && self.0.len() < MAX_OFFENDERS {
             self.0.push(new);
             return;
         }
         let oldest = self
             .0
             .iter_mut()
-            .filter(|one| !group_is_full || one.group_id == new.group_id)
-            .min_by_key(|one| one.last_seen);
+            .filter(|offender| !group_is_full || offender.group_id == new.group_id)
+            .min_by_key(|offender| offender.last_seen);
         if let Some(oldest) = oldest
             && oldest.last_seen <= new.last_seen
         {
@@ -112,16 +115,16 @@ impl Offenders {
 
 /// Returns a group's offenders from `all`, most recent first. Merges duplicate records from
 /// different tables.
-pub fn last_of_group(group_id: u32, all: &[Offender]) -> Vec<Offender> {
+pub fn recent_offenders(group_id: u32, all: &[Offender]) -> Vec<Offender> {
     let mut last: Vec<Offender> = Vec::new();
-    for one in all.iter().filter(|one| one.group_id == group_id) {
-        match last.iter_mut().find(|known| known.is(one)) {
-            Some(known) => known.join(one),
-            None => last.push(*one),
+    for offender in all.iter().filter(|offender| offender.group_id == group_id) {
+        match last.iter_mut().find(|known| known.has_same_key(offender)) {
+            Some(known) => known.merge(offender),
+            None => last.push(*offender),
         }
     }
-    last.sort_by_key(|one| Reverse(one.last_seen));
-    last.truncate(MOST_OF_GROUP);
+    last.sort_by_key(|offender| Reverse(offender.last_seen));
+    last.truncate(MAX_OFFENDERS_PER_GROUP);
     last
 }
 
@@ -131,7 +134,7 @@ mod tests {
     use std::time::Duration;
 
     /// Returns a record of one replayed packet from `10.0.0.<host>`.
-    fn from(host: u8, group_id: u32, last_seen: Instant) -> Offender {
+    fn replay_from(host: u8, group_id: u32, last_seen: Instant) -> Offender {
         Offender {
             group_id,
             source: [10, 0, 0, host].into(),
@@ -144,75 +147,81 @@ mod tests {
 
     /// Returns the host numbers of a group's offenders, most recent first.
     fn hosts(group_id: u32, all: &[Offender]) -> Vec<u32> {
-        last_of_group(group_id, all)
+        recent_offenders(group_id, all)
             .iter()
-            .filter_map(|one| one.sender_id)
+            .filter_map(|offender| offender.sender_id)
             .map(|sender_id| sender_id.0)
             .collect()
     }
 
     #[test]
-    fn the_source_heard_longest_ago_gives_way() {
+    fn evicts_least_recently_seen_source() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut offenders = Offenders::default();
         for host in 1..=60 {
-            offenders.add(from(host, 1, at(u64::from(host))));
+            offenders.add(replay_from(host, 1, at(u64::from(host))));
         }
         let last: Vec<u32> = (11..=60).rev().collect();
         assert_eq!(hosts(1, offenders.as_slice()), last);
         // Host 11 is seen again, so host 12 is evicted instead.
-        offenders.add(from(11, 1, at(61)));
-        offenders.add(from(62, 1, at(62)));
+        offenders.add(replay_from(11, 1, at(61)));
+        offenders.add(replay_from(62, 1, at(62)));
         let last: Vec<u32> = [62, 11].into_iter().chain((13..=60).rev()).collect();
         assert_eq!(hosts(1, offenders.as_slice()), last);
-        let again = last_of_group(1, offenders.as_slice())[1];
+        let again = recent_offenders(1, offenders.as_slice())[1];
         assert_eq!((again.packets, again.last_seen), (2, at(61)));
         // A record that is reported late does not evict newer records.
-        offenders.add(from(99, 1, at(2)));
+        offenders.add(replay_from(99, 1, at(2)));
         assert!(!hosts(1, offenders.as_slice()).contains(&99));
     }
 
     #[test]
-    fn a_flood_takes_no_more_room_and_leaves_other_groups_alone() {
+    fn flood_does_not_grow_table_or_evict_other_groups() {
         let start = Instant::now();
         let mut offenders = Offenders::default();
-        let room = offenders.0.capacity();
-        offenders.add(from(1, 1, start));
+        let capacity = offenders.0.capacity();
+        offenders.add(replay_from(1, 1, start));
         for packet in 0..100_000u32 {
             offenders.add(Offender {
                 source: packet.to_be_bytes().into(),
-                ..from(2, 2, start + Duration::from_micros(packet.into()))
+                ..replay_from(2, 2, start + Duration::from_micros(packet.into()))
             });
         }
         assert_eq!(hosts(1, offenders.as_slice()), [1]);
-        assert_eq!(last_of_group(2, offenders.as_slice()).len(), MOST_OF_GROUP);
+        assert_eq!(
+            recent_offenders(2, offenders.as_slice()).len(),
+            MAX_OFFENDERS_PER_GROUP
+        );
         for group_id in 3..100 {
             for host in 0..=u8::MAX {
-                offenders.add(from(host, group_id, start + Duration::from_secs(1)));
+                offenders.add(replay_from(host, group_id, start + Duration::from_secs(1)));
             }
         }
-        assert_eq!((offenders.0.len(), offenders.0.capacity()), (MOST, room));
+        assert_eq!(
+            (offenders.0.len(), offenders.0.capacity()),
+            (MAX_OFFENDERS, capacity)
+        );
     }
 
     #[test]
-    fn what_several_queues_heard_of_one_source_is_one_line_for_each_reason() {
+    fn merges_records_from_queues_by_source_and_reason() {
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
         let of_queue = |sender_id, last_seen| Offender {
             sender_id: Some(SenderId(sender_id)),
             packets: 3,
-            ..from(1, 1, last_seen)
+            ..replay_from(1, 1, last_seen)
         };
         let old = Offender {
             offence: Offence::TooOld,
-            ..from(1, 1, start)
+            ..replay_from(1, 1, start)
         };
         let all = [of_queue(5, later), old, of_queue(4, start)];
-        let joined = Offender {
+        let merged = Offender {
             packets: 6,
             ..of_queue(5, later)
         };
-        assert_eq!(last_of_group(1, &all), [joined, old]);
+        assert_eq!(recent_offenders(1, &all), [merged, old]);
     }
 }

@@ -11,7 +11,7 @@ use crds::policy::MEMBERS;
 pub use gikev2::wire::AddressRange;
 
 use crate::ip::Family;
-use crate::ip::flow::{Flow, number};
+use crate::ip::flow::{Flow, address_to_u128};
 
 /// The addresses, protocol and ports that a rule matches. Source and destination have the same
 /// address family.
@@ -30,7 +30,10 @@ impl Selector {
     /// Returns whether the rule matches traffic between the pods of its group ([`MEMBERS`]). The
     /// kernel checks the roster.
     pub fn is_between_members(&self) -> bool {
-        self.source == self.destination && MEMBERS.map(AddressRange::network).contains(&self.source)
+        self.source == self.destination
+            && MEMBERS
+                .map(AddressRange::from_network)
+                .contains(&self.source)
     }
 }
 
@@ -59,7 +62,7 @@ pub struct Rule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     NoRule,
-    Clear,
+    Plaintext,
     Protect {
         /// Index of the group whose rule matched.
         group: u16,
@@ -71,12 +74,12 @@ pub enum Verdict {
 /// The merged access list, compiled for lookup.
 #[derive(Debug, Default)]
 pub struct AccessList {
-    v4: Vec<Line>,
-    v6: Vec<Line>,
+    v4: Vec<CompiledRule>,
+    v6: Vec<CompiledRule>,
 }
 
 #[derive(Debug)]
-struct Line {
+struct CompiledRule {
     source: RangeInclusive<u128>,
     destination: RangeInclusive<u128>,
     protocol: Option<u8>,
@@ -88,7 +91,7 @@ struct Line {
     between_members: bool,
 }
 
-impl Line {
+impl CompiledRule {
     fn matches(&self, flow: &Flow) -> bool {
         self.source.contains(&flow.source)
             && self.destination.contains(&flow.destination)
@@ -111,7 +114,7 @@ impl Line {
             (Action::Protect { association }, Some(group)) => {
                 Verdict::Protect { group, association }
             }
-            (Action::Protect { .. }, None) | (Action::Clear, _) => Verdict::Clear,
+            (Action::Protect { .. }, None) | (Action::Clear, _) => Verdict::Plaintext,
         }
     }
 }
@@ -136,14 +139,14 @@ impl AccessList {
     }
 
     fn push(&mut self, selector: &Selector, group: Option<u16>, action: Action) {
-        let family = Family::of(selector.source.start());
-        if family != Family::of(selector.destination.start()) {
+        let family = Family::from_address(selector.source.start());
+        if family != Family::from_address(selector.destination.start()) {
             return;
         }
         let between_members = selector.is_between_members();
         let numbers = |range: AddressRange| match between_members {
             true => 0..=u128::MAX,
-            false => number(range.start())..=number(range.end()),
+            false => address_to_u128(range.start())..=address_to_u128(range.end()),
         };
         let all = |ports: &RangeInclusive<u16>| *ports == (0..=u16::MAX);
         let ports =
@@ -153,7 +156,7 @@ impl AccessList {
                     selector.destination_ports.clone(),
                 )
             });
-        let line = Line {
+        let rule = CompiledRule {
             source: numbers(selector.source),
             destination: numbers(selector.destination),
             protocol: selector.protocol,
@@ -163,12 +166,12 @@ impl AccessList {
             between_members,
         };
         match family {
-            Family::V4 => self.v4.push(line),
-            Family::V6 => self.v6.push(line),
+            Family::V4 => self.v4.push(rule),
+            Family::V6 => self.v6.push(rule),
         }
     }
 
-    fn lines(&self, family: Family) -> &[Line] {
+    fn rules(&self, family: Family) -> &[CompiledRule] {
         match family {
             Family::V4 => &self.v4,
             Family::V6 => &self.v6,
@@ -177,33 +180,33 @@ impl AccessList {
 
     /// Returns the verdict of the whole list for an outbound flow.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
-        let lines = self.lines(flow.family).iter();
-        decide(lines.filter(|line| line.matches(flow)))
+        let rules = self.rules(flow.family).iter();
+        first_verdict(rules.filter(|rule| rule.matches(flow)))
     }
 
     /// Returns the verdict of one group's rules. Used for inbound packets, whose sender applied the
     /// group's rules but not this member's bypass list.
     pub fn lookup_in_group(&self, flow: &Flow, group: u16) -> Verdict {
-        let lines = self.lines(flow.family).iter();
-        decide(lines.filter(|line| line.group == Some(group) && line.matches(flow)))
+        let rules = self.rules(flow.family).iter();
+        first_verdict(rules.filter(|rule| rule.group == Some(group) && rule.matches(flow)))
     }
 
     /// Returns whether any address-based protect rule of `group` matches these addresses, ignoring
     /// protocol and ports.
     pub fn covers(&self, family: Family, source: u128, destination: u128, group: u16) -> bool {
-        self.lines(family).iter().any(|line| {
-            line.group == Some(group)
-                && line.action != Action::Clear
-                && !line.between_members
-                && line.source.contains(&source)
-                && line.destination.contains(&destination)
+        self.rules(family).iter().any(|rule| {
+            rule.group == Some(group)
+                && rule.action != Action::Clear
+                && !rule.between_members
+                && rule.source.contains(&source)
+                && rule.destination.contains(&destination)
         })
     }
 
     /// Returns whether `group` has a member-to-member rule.
     pub fn has_member_rule(&self, family: Family, group: u16) -> bool {
-        let mut lines = self.lines(family).iter();
-        lines.any(|line| line.group == Some(group) && line.between_members)
+        let mut rules = self.rules(family).iter();
+        rules.any(|rule| rule.group == Some(group) && rule.between_members)
     }
 }
 
@@ -212,12 +215,12 @@ impl AccessList {
 /// As an exception, the next address-based rule overrides a member-to-member rule if it also
 /// encrypts. The packet path has no roster, and the peer may be a gateway that only applies the
 /// address-based rule.
-fn decide<'a>(mut matching: impl Iterator<Item = &'a Line>) -> Verdict {
+fn first_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;
     };
     if first.between_members
-        && let Some(next) = matching.find(|line| !line.between_members)
+        && let Some(next) = matching.find(|rule| !rule.between_members)
         && next.action != Action::Clear
     {
         return next.verdict();
@@ -250,7 +253,12 @@ impl<T: Copy> FlowCache<T> {
     /// Returns the cached value for `flow`, calling `search` on a miss. Clears the cache if the
     /// policy `generation` has changed.
     #[inline]
-    pub fn get_or(&mut self, generation: u64, flow: &Flow, search: impl FnOnce() -> T) -> T {
+    pub fn get_or_insert_with(
+        &mut self,
+        generation: u64,
+        flow: &Flow,
+        search: impl FnOnce() -> T,
+    ) -> T {
         if self.generation != generation {
             self.entries.fill_with(|| None);
             self.generation = generation;

@@ -13,48 +13,51 @@ use crds::member_config::{
 };
 
 use super::selectors;
-use crate::firewall::Guard;
+use crate::firewall::Firewall;
 
 /// Firewall rules for a member whose configuration is invalid.
 #[derive(Debug)]
-pub struct Remains {
+pub struct FallbackRules {
     /// Firewall settings recovered from the configuration file.
-    pub guard: Guard,
+    pub firewall: Firewall,
     pub plan: TrafficPlan,
 }
 
-impl Remains {
+impl FallbackRules {
     /// Builds the rules from the readable fields of the file at `path`. Returns `None` if the file
     /// has no valid member name.
     pub fn read(path: &Path) -> Option<Self> {
         // Use the readable parts of the file even if its encoding is invalid.
-        let octets = std::fs::read(path).ok()?;
-        match runtime::text::decode(&octets) {
+        let bytes = std::fs::read(path).ok()?;
+        match runtime::text::decode(&bytes) {
             Ok(text) => Self::parse(&text),
-            Err(_) => Self::parse(&runtime::text::decode_ascii(&octets)),
+            Err(_) => Self::parse(&runtime::text::decode_ascii(&bytes)),
         }
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let fields = fields(text);
+        let fields = parse_fields(text);
         let name: String = field(&fields, "name")?;
         check_name("name", &name, 63).ok()?;
         let closed = field(&fields, "failureMode") != Some(FailureMode::FailOpen);
-        let listed = |flows: &Value| -> Vec<FlowEntry> {
+        let parse_flows = |flows: &Value| -> Vec<FlowEntry> {
             let flows = flows.as_array().into_iter().flatten();
             let flows = flows.filter_map(|flow| serde_json::from_value(flow.clone()).ok());
             flows
                 .filter(|flow: &FlowEntry| flow.check().is_ok())
                 .collect()
         };
-        let mut clear = Vec::new();
+        let mut plaintext = Vec::new();
         if field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
             let groups: Vec<GroupConfig> = field(&fields, "groups").unwrap_or_default();
-            clear.extend(groups.iter().flat_map(|group| selectors(&group.bypass)));
+            plaintext.extend(groups.iter().flat_map(|group| selectors(&group.bypass)));
         }
-        let allowed = fields.get("allowClear").map(listed).unwrap_or_default();
-        clear.extend(selectors(&allowed));
-        let guard = Guard {
+        let allowed = fields
+            .get("allowClear")
+            .map(parse_flows)
+            .unwrap_or_default();
+        plaintext.extend(selectors(&allowed));
+        let firewall = Firewall {
             member: name,
             interfaces: field(&fields, "interfaces").unwrap_or_default(),
             device: field(&fields, "tunDevice")
@@ -70,24 +73,24 @@ impl Remains {
             ],
             rekey_groups: Vec::new(),
             operator: None,
-            confined: None,
-            host_translates: false,
+            restrict_mark_to_ports: None,
+            host_has_nat: false,
         };
         Some(Self {
-            guard,
-            plan: TrafficPlan::before_registration(closed, clear),
+            firewall,
+            plan: TrafficPlan::before_registration(closed, plaintext),
         })
     }
 }
 
 /// Parses each top-level field separately, so that a YAML syntax error affects only the field that
 /// contains it.
-fn fields(text: &str) -> Map<String, Value> {
+fn parse_fields(text: &str) -> Map<String, Value> {
     let mut parts: Vec<String> = Vec::new();
     for line in text.lines() {
-        let begins = line.starts_with(|letter: char| letter.is_ascii_alphabetic());
+        let starts_field = line.starts_with(|letter: char| letter.is_ascii_alphabetic());
         match parts.last_mut() {
-            Some(part) if !begins => part.extend([line, "\n"]),
+            Some(part) if !starts_field => part.extend([line, "\n"]),
             _ => parts.push(format!("{line}\n")),
         }
     }
@@ -115,41 +118,41 @@ groups:
 ";
 
     #[test]
-    fn a_mistake_spoils_no_more_than_its_own_field() {
+    fn syntax_error_affects_only_its_own_field() {
         for (right, wrong) in [
             ("", ""),
             ("- groupID: 7", "- groupID: [7"),
             ("- groupID: 7", "\t- groupID: 7"),
             ("# A gateway.", "nonsense"),
         ] {
-            let remains = Remains::parse(&FILE.replace(right, wrong)).expect("a name");
-            assert_eq!(remains.guard.member, "edge");
-            assert_eq!(remains.guard.interfaces, ["eth0", "eth1"], "{wrong}");
-            assert_eq!(remains.guard.mark, 9, "{wrong}");
-            assert!(remains.plan.closed);
-            let ports: Vec<_> = remains
+            let fallback = FallbackRules::parse(&FILE.replace(right, wrong)).expect("a name");
+            assert_eq!(fallback.firewall.member, "edge");
+            assert_eq!(fallback.firewall.interfaces, ["eth0", "eth1"], "{wrong}");
+            assert_eq!(fallback.firewall.mark, 9, "{wrong}");
+            assert!(fallback.plan.closed);
+            let ports: Vec<_> = fallback
                 .plan
-                .allow_clear
+                .allow_plaintext
                 .iter()
                 .map(|flow| flow.source_ports.clone())
                 .collect();
             assert_eq!(ports, [22..=22, 22..=22], "{wrong}");
         }
-        let without = Remains::parse(&FILE.replace("[eth0, eth1]", "[eth0")).expect("a name");
-        assert!(without.guard.interfaces.is_empty());
+        let without = FallbackRules::parse(&FILE.replace("[eth0, eth1]", "[eth0")).expect("a name");
+        assert!(without.firewall.interfaces.is_empty());
     }
 
     #[test]
-    fn only_who_says_so_fails_open_and_without_a_name_there_is_nobody_to_guard() {
+    fn fails_closed_by_default_and_requires_a_valid_name() {
         let closed = |mode: &str| {
             let text = format!("{FILE}failureMode: {mode}\n");
-            Remains::parse(&text).expect("a name").plan.closed
+            FallbackRules::parse(&text).expect("a name").plan.closed
         };
         assert!(!closed("FailOpen"));
         assert!(closed("failopen") && closed("FailClosed"));
         for name in ["", "name: a b", "nam: edge", "name: '}; delete'"] {
             assert!(
-                Remains::parse(&FILE.replace("name: edge", name)).is_none(),
+                FallbackRules::parse(&FILE.replace("name: edge", name)).is_none(),
                 "{name}"
             );
         }

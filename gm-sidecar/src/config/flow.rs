@@ -10,10 +10,10 @@ use ipnet::IpNet;
 
 /// Expands `entries` into one selector per IP family and pair of port ranges.
 pub(crate) fn selectors(entries: &[FlowEntry]) -> Vec<Selector> {
-    entries.iter().flat_map(of_entry).collect()
+    entries.iter().flat_map(expand_entry).collect()
 }
 
-fn of_entry(entry: &FlowEntry) -> Vec<Selector> {
+fn expand_entry(entry: &FlowEntry) -> Vec<Selector> {
     let families = match entry.source.or(entry.destination) {
         Some(IpNet::V4(_)) => &[Family::V4][..],
         Some(IpNet::V6(_)) => &[Family::V6],
@@ -21,8 +21,9 @@ fn of_entry(entry: &FlowEntry) -> Vec<Selector> {
     };
     let mut selectors = Vec::new();
     for &family in families {
-        let range =
-            |network: Option<IpNet>| network.map_or(family.addresses(), AddressRange::network);
+        let range = |network: Option<IpNet>| {
+            network.map_or(family.address_range(), AddressRange::from_network)
+        };
         for source_ports in port_ranges(&entry.source_ports) {
             for destination_ports in port_ranges(&entry.destination_ports) {
                 selectors.push(Selector {

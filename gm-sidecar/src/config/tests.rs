@@ -18,7 +18,7 @@ groups:
   direction: Inherit
 "#;
 
-fn complaint(from: &str, to: &str) -> String {
+fn error_after_replacing(from: &str, to: &str) -> String {
     assert!(GOOD.contains(from), "the test replaces nothing");
     Config::parse(&GOOD.replace(from, to), Path::new("m.yaml"))
         .expect_err("must be refused")
@@ -26,7 +26,7 @@ fn complaint(from: &str, to: &str) -> String {
 }
 
 #[test]
-fn a_complete_file_is_accepted_with_its_defaults() {
+fn accepts_valid_file_and_applies_defaults() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     assert_eq!(config.ike.port, 848);
     assert_eq!(config.network.mark, 0x47);
@@ -37,7 +37,7 @@ fn a_complete_file_is_accepted_with_its_defaults() {
 }
 
 #[test]
-fn a_registration_has_the_interface_and_the_port_that_are_named() {
+fn parses_local_interface_and_nat_traversal() {
     let text = GOOD
         .replace(
             "interfaces: [eth0]",
@@ -50,12 +50,12 @@ fn a_registration_has_the_interface_and_the_port_that_are_named() {
 }
 
 #[test]
-fn gdoi_is_chosen_for_a_group_and_what_has_no_effect_with_it_is_refused() {
+fn accepts_gdoi_and_rejects_options_it_does_not_support() {
     let names = "keyServerIdentities: [ { type: FQDN, value: \"*.keyserver.getvpn\" } ]";
     let text = GOOD.replace(names, "protocol: GDOI\n  groupAddress: 192.0.2.1");
     let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
     assert_eq!(config.groups[0].protocol, KeyProtocol::Gdoi);
-    for (more, field) in [
+    for (extra_field, field) in [
         (names, "keyServerIdentities[0].value"),
         ("proposals: [AES256GCM-SHA384-X25519]", "proposals"),
         ("natTraversal: Required", "natTraversal"),
@@ -64,49 +64,49 @@ fn gdoi_is_chosen_for_a_group_and_what_has_no_effect_with_it_is_refused() {
             "identity.type",
         ),
     ] {
-        let said = complaint(names, &format!("protocol: GDOI\n  {more}"));
+        let message = error_after_replacing(names, &format!("protocol: GDOI\n  {extra_field}"));
         let start = format!("m.yaml: groups[0].{field}: with `protocol: GDOI`, ");
-        assert!(said.starts_with(&start), "{said}");
+        assert!(message.starts_with(&start), "{message}");
     }
-    let said = complaint("direction: Inherit", "groupAddress: 192.0.2.1");
+    let message = error_after_replacing("direction: Inherit", "groupAddress: 192.0.2.1");
     assert!(
-        said.contains("groupAddress: requires `protocol: GDOI`"),
-        "{said}"
+        message.contains("groupAddress: requires `protocol: GDOI`"),
+        "{message}"
     );
-    let said = complaint(names, "protocol: G-IKEv2");
+    let message = error_after_replacing(names, "protocol: G-IKEv2");
     assert!(
-        said.contains("must list at least one key server identity"),
-        "{said}"
+        message.contains("must list at least one key server identity"),
+        "{message}"
     );
 }
 
 #[test]
-fn proposals_are_read_by_their_names_and_those_of_every_group_when_none_is_named() {
+fn parses_proposals_or_uses_defaults() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     assert_eq!(
         proposals(&config.groups[0]),
         Ok(IkeProposal::DEFAULT.to_vec())
     );
-    let named = |list: &str| {
+    let parse_with = |list: &str| {
         let text = GOOD.replace(
             "direction: Inherit",
             &format!("direction: Inherit\n  proposals: {list}"),
         );
         Config::parse(&text, Path::new("m.yaml"))
     };
-    let config = named("[AES256GCM-SHA384-X25519]").expect("valid");
+    let config = parse_with("[AES256GCM-SHA384-X25519]").expect("valid");
     assert_eq!(
         proposals(&config.groups[0]),
         Ok(vec![IkeProposal::DEFAULT[1]])
     );
-    let wrong = named("[AES256GCM-MD5-X25519]")
+    let wrong = parse_with("[AES256GCM-MD5-X25519]")
         .expect_err("must be refused")
         .to_string();
     assert!(
         wrong.contains("`AES256GCM-MD5-X25519`: a proposal is"),
         "{wrong}"
     );
-    let none = named("[]").expect_err("must be refused").to_string();
+    let none = parse_with("[]").expect_err("must be refused").to_string();
     assert_eq!(
         none,
         "m.yaml: groups[0].proposals: must list 1 to 8 proposals, not 0"
@@ -117,7 +117,7 @@ fn proposals_are_read_by_their_names_and_those_of_every_group_when_none_is_named
 fn flows_expand_to_families_and_port_ranges() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     let flows: Vec<String> = config
-        .clear_before_registration()
+        .plaintext_before_registration()
         .iter()
         .map(ToString::to_string)
         .collect();
@@ -133,31 +133,31 @@ fn flows_expand_to_families_and_port_ranges() {
 }
 
 #[test]
-fn bypass_can_be_left_out_of_the_closed_state() {
+fn local_bypass_exclude_omits_bypass_before_registration() {
     let text = GOOD.replace(
         "failureMode: FailClosed",
         "failureMode: FailClosed\nlocalBypass: Exclude",
     );
     let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
-    assert_eq!(config.clear_before_registration().len(), 2);
+    assert_eq!(config.plaintext_before_registration().len(), 2);
 }
 
 #[test]
-fn an_unknown_field_is_named_with_its_line() {
-    let message = complaint("tunDevice: getvpn0", "tunDevise: getvpn0");
+fn unknown_field_error_includes_line() {
+    let message = error_after_replacing("tunDevice: getvpn0", "tunDevise: getvpn0");
     assert!(message.starts_with("m.yaml: "), "{message}");
     assert!(message.contains("tunDevise"), "{message}");
     assert!(message.contains("line 4"), "{message}");
 }
 
 #[test]
-fn broken_yaml_is_named_with_its_line() {
-    let message = complaint("interfaces: [eth0]", "interfaces: [eth0");
+fn yaml_syntax_error_includes_line() {
+    let message = error_after_replacing("interfaces: [eth0]", "interfaces: [eth0");
     assert!(message.contains("line"), "{message}");
 }
 
 #[test]
-fn each_bad_value_is_named_with_its_field_and_a_remedy() {
+fn invalid_value_errors_include_field_and_remedy() {
     let cases = [
         (
             "interfaces: [eth0]",
@@ -201,21 +201,23 @@ fn each_bad_value_is_named_with_its_field_and_a_remedy() {
         ),
     ];
     for (from, to, expected) in cases {
-        assert_eq!(complaint(from, to), expected);
+        assert_eq!(error_after_replacing(from, to), expected);
     }
 }
 
 #[test]
-fn a_bad_port_or_protocol_is_refused_where_it_stands() {
-    assert!(complaint("\"22\"", "\"22x\"").contains("`22x` is not a port or port range"));
+fn rejects_invalid_port_or_protocol() {
     assert!(
-        complaint("protocol: TCP, destination", "protocol: TPC, destination")
+        error_after_replacing("\"22\"", "\"22x\"").contains("`22x` is not a port or port range")
+    );
+    assert!(
+        error_after_replacing("protocol: TCP, destination", "protocol: TPC, destination")
             .contains("protocol `TPC` is unknown")
     );
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_error_includes_path() {
     let error = Config::load(Path::new("no-such-file.yaml")).expect_err("absent");
     assert!(
         error

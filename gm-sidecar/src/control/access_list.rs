@@ -19,7 +19,7 @@ pub fn access_list(plan: &TrafficPlan) -> Vec<AccessEntryReport> {
 
 fn action(treatment: Treatment) -> &'static str {
     match treatment {
-        Treatment::Clear => "clear",
+        Treatment::Plaintext => "clear",
         Treatment::Protect { outbound, inbound } => match (outbound, inbound) {
             (true, true) => "encrypt",
             (true, false) => "encrypt, accept clear",
@@ -38,9 +38,9 @@ mod tests {
 
     // GET VPN rows 101, 105
     #[test]
-    fn both_parts_of_the_merged_list_are_shown_with_their_origin() {
-        let any = Family::V4.addresses();
-        let ten = AddressRange::network("10.0.0.0/8".parse().expect("a network"));
+    fn shows_local_and_group_entries_with_origin() {
+        let any = Family::V4.address_range();
+        let ten = AddressRange::from_network("10.0.0.0/8".parse().expect("a network"));
         let entry = |origin, treatment, selector| PlanEntry {
             origin,
             treatment,
@@ -54,7 +54,7 @@ mod tests {
         };
         let plan = TrafficPlan {
             entries: vec![
-                entry(Origin::Local, Treatment::Clear, ospf),
+                entry(Origin::Local, Treatment::Plaintext, ospf),
                 entry(Origin::Group(7), both, Selector::between(ten, ten)),
                 entry(Origin::Group(8), both, Selector::between(any, any)),
             ],

@@ -13,10 +13,10 @@ use super::report::Report;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{socket}: no response: {cause}; is the member running?")]
-    NoAnswer { socket: String, cause: io::Error },
+    NoResponse { socket: String, cause: io::Error },
     /// The response has an unexpected status or body.
-    #[error("{socket}: unexpected response: {answer}")]
-    Unexpected { socket: String, answer: String },
+    #[error("{socket}: unexpected response: {response}")]
+    Unexpected { socket: String, response: String },
 }
 
 /// Fetches the status of the member that listens on `socket`.
@@ -34,27 +34,28 @@ pub fn reregister(socket: &Path, fresh: bool) -> Result<(), ClientError> {
 
 /// Describes the process that listens on `socket`, for use in messages. Returns `None` if there is
 /// no listener.
-pub fn listener(socket: &Path) -> Option<String> {
-    Some(match listening_process(socket)? {
+pub fn describe_listener(socket: &Path) -> Option<String> {
+    Some(match listener_pid(socket)? {
         0 => "a process".to_owned(),
-        number => format!("process {number}"),
+        pid => format!("process {pid}"),
     })
 }
 
 /// Returns the PID of the process that listens on `socket`, or 0 if the process is in another
 /// container.
-pub(crate) fn listening_process(socket: &Path) -> Option<i32> {
+pub(crate) fn listener_pid(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;
     Some(getsockopt(&stream, PeerCredentials).map_or(0, |peer| peer.pid()))
 }
 
 /// Sends a request and returns the body of a successful response.
 fn request(socket: &Path, method: &str, path: &str, body: String) -> Result<String, ClientError> {
-    let response =
-        unix_http::request(socket, method, path, body).map_err(|cause| ClientError::NoAnswer {
+    let response = unix_http::request(socket, method, path, body).map_err(|cause| {
+        ClientError::NoResponse {
             socket: socket.display().to_string(),
             cause,
-        })?;
+        }
+    })?;
     if !response.status().is_success() {
         return Err(unexpected_response(socket, response.status()));
     }
@@ -64,6 +65,6 @@ fn request(socket: &Path, method: &str, path: &str, body: String) -> Result<Stri
 fn unexpected_response(socket: &Path, problem: impl ToString) -> ClientError {
     ClientError::Unexpected {
         socket: socket.display().to_string(),
-        answer: problem.to_string(),
+        response: problem.to_string(),
     }
 }

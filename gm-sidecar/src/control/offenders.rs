@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use gm_core::member::OffenderReport;
-use gm_core::offenders::{Offender, last_of_group};
+use gm_core::offenders::{Offender, recent_offenders};
 
 /// Returns the senders of dropped packets in one group, most recent first. `all` holds the records
 /// of the data path and the firewall.
-pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
+pub fn for_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
     let report = |last: &Offender| OffenderReport {
         source: last.source.to_string(),
         source_name: None,
@@ -16,7 +16,7 @@ pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderRe
         packets: last.packets,
         last_seen_seconds: now.saturating_duration_since(last.last_seen).as_secs(),
     };
-    last_of_group(group_id, all).iter().map(report).collect()
+    recent_offenders(group_id, all).iter().map(report).collect()
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
 
     // GET VPN row 235
     #[test]
-    fn the_state_names_who_sent_what_was_dropped_with_reason_count_and_age() {
+    fn shows_senders_of_dropped_packets_with_reason_count_and_age() {
         let seen = Instant::now();
         let late = Offender {
             group_id: 7,
@@ -40,21 +40,21 @@ mod tests {
             packets: 4,
             last_seen: seen,
         };
-        let clear = Offender {
+        let plaintext = Offender {
             source: [10, 1, 0, 9].into(),
             sender_id: None,
-            offence: Offence::Clear,
+            offence: Offence::Plaintext,
             last_seen: seen + Duration::from_secs(2),
             ..late
         };
-        let foreign = Offender {
+        let other_group = Offender {
             group_id: 8,
             ..late
         };
         let now = seen + Duration::from_secs(30);
         let report = Report {
             groups: vec![GroupReport {
-                last_offenders: of_group(7, &[late, foreign, clear], now),
+                last_offenders: for_group(7, &[late, other_group, plaintext], now),
                 ..GroupReport::default()
             }],
             ..Report::default()

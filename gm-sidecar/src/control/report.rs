@@ -1,7 +1,7 @@
 //! The state of a member as people and programs read it. It holds no key.
 
 pub use crds::member_report::{
-    DeviceReport, GroupReport, GuardReport, PacketReport, ReplayWindowReport, Report,
+    DeviceReport, FirewallReport, GroupReport, PacketReport, ReplayWindowReport, Report,
     TrafficKeyReport,
 };
 use gm_core::sad::WindowUsage;
@@ -11,9 +11,9 @@ use crate::datapath::{SaStatistics, Totals};
 pub(crate) fn packet_report(totals: &Totals) -> PacketReport {
     PacketReport {
         sent: totals.sent_packets,
-        sent_octets: totals.sent_octets,
+        sent_octets: totals.sent_bytes,
         received: totals.received_packets,
-        received_octets: totals.received_octets,
+        received_octets: totals.received_bytes,
     }
 }
 
@@ -25,15 +25,15 @@ pub(crate) fn replay_windows(usage: WindowUsage) -> ReplayWindowReport {
 }
 
 /// Copies the data path's per-SA counters into the matching `keys`.
-pub(crate) fn count_packets(keys: &mut [TrafficKeyReport], statistics: &[SaStatistics]) {
+pub(crate) fn fill_packet_counts(keys: &mut [TrafficKeyReport], statistics: &[SaStatistics]) {
     // Iterate in reverse so that the first SA wins if several share an SPI.
-    for used in statistics.iter().rev() {
-        let spi = used.spi.to_string();
+    for sa in statistics.iter().rev() {
+        let spi = sa.spi.to_string();
         for key in keys.iter_mut().filter(|key| key.spi == spi) {
-            key.sent_packets = used.totals.sent_packets;
-            key.sent_octets = used.totals.sent_octets;
-            key.received_packets = used.totals.received_packets;
-            key.received_octets = used.totals.received_octets;
+            key.sent_packets = sa.totals.sent_packets;
+            key.sent_octets = sa.totals.sent_bytes;
+            key.received_packets = sa.totals.received_packets;
+            key.received_octets = sa.totals.received_bytes;
         }
     }
 }

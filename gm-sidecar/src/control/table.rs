@@ -21,10 +21,10 @@ const PROTOCOLS: [(&str, &str); 8] = [
 pub fn render(report: &Report) -> String {
     let ready = match (&report.not_ready, report.ready) {
         (_, true) => "ready".to_owned(),
-        (Some(why), false) => format!("not ready ({})", why.replace('\n', "; ")),
+        (Some(not_ready), false) => format!("not ready ({})", not_ready.replace('\n', "; ")),
         (None, false) => "not ready".to_owned(),
     };
-    let guard = match (report.guard.installed, report.guard.closed) {
+    let firewall = match (report.guard.installed, report.guard.closed) {
         (false, _) => "MISSING",
         (true, true) => "closed: only allowed flows pass",
         (true, false) if report.guard.exposed => {
@@ -37,7 +37,7 @@ pub fn render(report: &Report) -> String {
     let ReplayWindowReport { kept, evicted } = report.replay_windows;
     let mut lines = vec![
         format!("member {}: {ready}", report.name),
-        format!("firewall rules  {guard}"),
+        format!("firewall rules  {firewall}"),
         format!("device          {name} mtu {mtu}"),
         format!("packets         {sent} sent encrypted, {received} received encrypted"),
         format!("replay windows  {kept} kept, {evicted} evicted"),
@@ -64,7 +64,7 @@ pub fn render(report: &Report) -> String {
     }
     for entry in &report.access_list {
         let (number, origin, action) = (entry.number, &entry.origin, &entry.action);
-        let flow = flow(&entry.flow);
+        let flow = format_flow(&entry.flow);
         lines.push(format!("  {number:<5}{origin:<12}{action:<25}{flow}"));
     }
     lines.extend(report.groups.iter().flat_map(group_lines));
@@ -73,9 +73,9 @@ pub fn render(report: &Report) -> String {
 
 /// Formats a flow with protocol names and single ports, such as
 /// `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
-fn flow(written: &str) -> String {
+fn format_flow(raw: &str) -> String {
     let mut words: Vec<String> = Vec::new();
-    let mut rest = written.split(' ').peekable();
+    let mut rest = raw.split(' ').peekable();
     while let Some(word) = rest.next() {
         let next = rest.peek().copied().unwrap_or_default();
         let name = PROTOCOLS.iter().find(|(number, _)| *number == next);
@@ -106,7 +106,7 @@ fn group_lines(group: &GroupReport) -> Vec<String> {
         format!("  key server    {server}"),
     ];
     if group.protocol != KeyProtocol::default() {
-        lines.push(format!("  protocol      {}", group.protocol.word()));
+        lines.push(format!("  protocol      {}", group.protocol.as_str()));
     }
     if let Some(error) = &group.last_error {
         lines.push(format!("  last failure  {error}"));
@@ -121,9 +121,11 @@ fn group_lines(group: &GroupReport) -> Vec<String> {
         (Some(number), Some(since)) => format!("number {number}, {since:.0} s ago"),
         _ => "none since the registration".to_owned(),
     };
-    let ends = group.rekey_sa_remaining_seconds;
-    let ends = or_dash(ends.map(|seconds| format!("{seconds:.0} s")));
-    lines.push(format!("  last rekey    {last}; rekey SA ends in {ends}"));
+    let expires_in = group.rekey_sa_remaining_seconds;
+    let expires_in = or_dash(expires_in.map(|seconds| format!("{seconds:.0} s")));
+    lines.push(format!(
+        "  last rekey    {last}; rekey SA ends in {expires_in}"
+    ));
     if !group.traffic_keys.is_empty() {
         lines.push(format!(
             "  {:<12}{:<6}{:<4}{:<18}{:<10}{:>8}{:>9}{:>11}{:>11}",
@@ -171,11 +173,11 @@ fn or_dash(value: Option<impl ToString>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::report::GuardReport;
+    use crate::control::report::FirewallReport;
 
     #[test]
-    fn flows_are_shown_with_names_of_protocols_and_single_ports() {
-        for (written, shown) in [
+    fn formats_flows_with_protocol_names_and_single_ports() {
+        for (raw, shown) in [
             (
                 "IPv4 any -> 10.9.0.0/16 protocol 6 destination ports 22-22",
                 "IPv4 any -> 10.9.0.0/16 TCP destination port 22",
@@ -186,17 +188,17 @@ mod tests {
             ),
             ("IPv6 any -> any protocol 99", "IPv6 any -> any protocol 99"),
         ] {
-            assert_eq!(flow(written), shown);
+            assert_eq!(format_flow(raw), shown);
         }
     }
 
     #[test]
-    fn packets_that_no_rule_covers_are_shown_with_examples_and_a_group_without_rekeys_says_so() {
+    fn shows_unmatched_packets_and_absence_of_rekeys() {
         let report = Report {
-            guard: GuardReport {
+            guard: FirewallReport {
                 unmatched: [("unmatched_outbound".to_owned(), 5)].into(),
                 unmatched_examples: vec!["192.0.2.2 -> 10.1.2.2".to_owned()],
-                ..GuardReport::default()
+                ..FirewallReport::default()
             },
             groups: vec![GroupReport::default()],
             ..Report::default()

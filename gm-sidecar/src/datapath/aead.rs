@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use gm_core::esp::aead::ICV;
+use gm_core::esp::aead::ICV_LEN;
 use gm_core::esp::{AeadProvider, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, KeyMaterial};
 
 /// Total duration of the startup benchmark.
-const TRIAL: Duration = Duration::from_millis(4);
+const BENCHMARK_DURATION: Duration = Duration::from_millis(4);
 /// Number of packets that a backend seals and opens in one benchmark round.
-const TURN: u64 = 8;
+const PACKETS_PER_ROUND: u64 = 8;
 /// Length of a benchmark packet in bytes, about a full-size packet on Ethernet.
-const TRIAL_LENGTH: usize = 1400;
+const BENCHMARK_PACKET_LEN: usize = 1400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Backend {
@@ -38,13 +38,13 @@ impl Backend {
             return Self::Ring;
         };
         let (ring, aws_lc) = (Self::Ring.key(&material), Self::AwsLc.key(&material));
-        let (mut by_ring, mut by_aws_lc) = (Duration::MAX, Duration::MAX);
+        let (mut ring_best, mut aws_lc_best) = (Duration::MAX, Duration::MAX);
         let start = Instant::now();
-        while start.elapsed() < TRIAL {
-            by_ring = by_ring.min(turn(ring.as_ref()));
-            by_aws_lc = by_aws_lc.min(turn(aws_lc.as_ref()));
+        while start.elapsed() < BENCHMARK_DURATION {
+            ring_best = ring_best.min(time_round(ring.as_ref()));
+            aws_lc_best = aws_lc_best.min(time_round(aws_lc.as_ref()));
         }
-        if by_aws_lc < by_ring {
+        if aws_lc_best < ring_best {
             Self::AwsLc
         } else {
             Self::Ring
@@ -61,14 +61,14 @@ impl Backend {
 
 /// Measures the time to seal and open [`PACKETS_PER_ROUND`] packets. Nonce reuse is harmless here
 /// because the key is a throwaway.
-fn turn(key: &dyn PacketAead) -> Duration {
-    let mut packet = [0; TRIAL_LENGTH + ICV];
+fn time_round(key: &dyn PacketAead) -> Duration {
+    let mut packet = [0; BENCHMARK_PACKET_LEN + ICV_LEN];
     let start = Instant::now();
-    for number in 0..TURN {
+    for number in 0..PACKETS_PER_ROUND {
         let mut nonce = [0; 12];
         nonce[4..].copy_from_slice(&number.to_be_bytes());
-        let (text, icv) = packet.split_at_mut(TRIAL_LENGTH);
-        icv.copy_from_slice(&key.seal(&nonce, &[0; 8], text));
+        let (payload, icv) = packet.split_at_mut(BENCHMARK_PACKET_LEN);
+        icv.copy_from_slice(&key.seal(&nonce, &[0; 8], payload));
         if key.open(&nonce, &[0; 8], &mut packet).is_err() {
             return Duration::MAX;
         }
@@ -77,18 +77,18 @@ fn turn(key: &dyn PacketAead) -> Duration {
 }
 
 /// The selected AEAD backend, plus a per-process HMAC key for key fingerprints.
-pub struct Provider {
+pub struct CipherProvider {
     backend: Backend,
-    fingerprints: ring::hmac::Key,
+    fingerprint_key: ring::hmac::Key,
 }
 
-impl Provider {
+impl CipherProvider {
     /// Benchmarks the backends and creates a provider with the fastest.
-    pub fn choose() -> Self {
+    pub fn select_fastest() -> Self {
         let seed: [u8; 32] = runtime::entropy::bytes();
         Self {
             backend: Backend::fastest(),
-            fingerprints: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &seed),
+            fingerprint_key: ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &seed),
         }
     }
 
@@ -97,13 +97,13 @@ impl Provider {
     }
 }
 
-impl AeadProvider for Provider {
+impl AeadProvider for CipherProvider {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         self.backend.key(key)
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
-        let mut context = ring::hmac::Context::with_key(&self.fingerprints);
+        let mut context = ring::hmac::Context::with_key(&self.fingerprint_key);
         context.update(&[key.algorithm() as u8]);
         context.update(key.key());
         context.update(&key.salt());
@@ -117,7 +117,7 @@ impl AeadProvider for Provider {
 macro_rules! backend {
     ($module:ident, $library:ident) => {
         mod $module {
-            use gm_core::esp::aead::ICV;
+            use gm_core::esp::aead::ICV_LEN;
             use gm_core::esp::{Algorithm, KeyMaterial};
             use gm_core::esp::{AuthenticationFailed, PacketAead};
             use $library::aead;
@@ -139,15 +139,15 @@ macro_rules! backend {
                 fn seal(
                     &self,
                     nonce: &[u8; 12],
-                    associated: &[u8; 8],
-                    text: &mut [u8],
-                ) -> [u8; ICV] {
+                    aad: &[u8; 8],
+                    payload: &mut [u8],
+                ) -> [u8; ICV_LEN] {
                     let nonce = aead::Nonce::assume_unique_for_key(*nonce);
                     let tag = self
                         .0
-                        .seal_in_place_separate_tag(nonce, aead::Aad::from(*associated), text)
+                        .seal_in_place_separate_tag(nonce, aead::Aad::from(*aad), payload)
                         .expect("a packet is far shorter than the cipher's limit");
-                    let mut icv = [0; ICV];
+                    let mut icv = [0; ICV_LEN];
                     icv.copy_from_slice(tag.as_ref());
                     icv
                 }
@@ -155,12 +155,12 @@ macro_rules! backend {
                 fn open(
                     &self,
                     nonce: &[u8; 12],
-                    associated: &[u8; 8],
-                    text_and_icv: &mut [u8],
+                    aad: &[u8; 8],
+                    payload_and_icv: &mut [u8],
                 ) -> Result<(), AuthenticationFailed> {
                     let nonce = aead::Nonce::assume_unique_for_key(*nonce);
                     self.0
-                        .open_in_place(nonce, aead::Aad::from(*associated), text_and_icv)
+                        .open_in_place(nonce, aead::Aad::from(*aad), payload_and_icv)
                         .map(drop)
                         .map_err(|_| AuthenticationFailed)
                 }
@@ -182,26 +182,26 @@ mod tests {
 
     /// RustCrypto's AES-GCM shares no code with either library.
     #[test]
-    fn both_libraries_agree_with_an_independent_one() {
+    fn both_backends_match_rustcrypto() {
         let material: Vec<u8> = (0..36).collect();
         let key = KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 bytes");
-        let (nonce, associated) = ([7; 12], [9; 8]);
+        let (nonce, aad) = ([7; 12], [9; 8]);
         let mut expected = vec![0x5a; 333];
         let cipher = aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes");
         let tag = cipher
-            .encrypt_inout_detached(&nonce.into(), &associated, expected.as_mut_slice().into())
+            .encrypt_inout_detached(&nonce.into(), &aad, expected.as_mut_slice().into())
             .expect("short");
         for backend in [Backend::Ring, Backend::AwsLc] {
             let aead = backend.key(&key);
-            let mut text = vec![0x5a; 333];
-            let icv = aead.seal(&nonce, &associated, &mut text);
-            assert_eq!(text, expected, "{}", backend.name());
+            let mut payload = vec![0x5a; 333];
+            let icv = aead.seal(&nonce, &aad, &mut payload);
+            assert_eq!(payload, expected, "{}", backend.name());
             assert_eq!(icv.as_slice(), tag.as_slice(), "{}", backend.name());
-            text.extend_from_slice(&icv);
-            assert_eq!(aead.open(&nonce, &associated, &mut text.clone()), Ok(()));
-            text[0] ^= 1;
+            payload.extend_from_slice(&icv);
+            assert_eq!(aead.open(&nonce, &aad, &mut payload.clone()), Ok(()));
+            payload[0] ^= 1;
             assert_eq!(
-                aead.open(&nonce, &associated, &mut text),
+                aead.open(&nonce, &aad, &mut payload),
                 Err(AuthenticationFailed)
             );
         }
@@ -209,13 +209,13 @@ mod tests {
 
     /// Test vector from RFC 7634 appendix A.
     #[test]
-    fn chacha20_poly1305_seals_the_example_of_its_rfc() {
+    fn chacha20_poly1305_matches_rfc_7634_vector() {
         let material: Vec<u8> = (0x80..=0x9f).chain(0xa0..=0xa3).collect();
         let key = KeyMaterial::new(Algorithm::ChaCha20Poly1305, &material).expect("36 bytes");
         let mut nonce = [0; 12];
         nonce[..4].copy_from_slice(&key.salt());
         nonce[4..].copy_from_slice(&[0x10, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17]);
-        let associated = [1, 2, 3, 4, 0, 0, 0, 5];
+        let aad = [1, 2, 3, 4, 0, 0, 0, 5];
         let plain = hex::decode(
             "45000054a6f200004001e778c6336405c000020508005b7a3a080000553bec10\
              0007362708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20212223\
@@ -223,10 +223,10 @@ mod tests {
         )
         .expect("hex");
         for backend in [Backend::Ring, Backend::AwsLc] {
-            let mut text = plain.clone();
-            let icv = backend.key(&key).seal(&nonce, &associated, &mut text);
+            let mut payload = plain.clone();
+            let icv = backend.key(&key).seal(&nonce, &aad, &mut payload);
             assert_eq!(
-                hex::encode(text),
+                hex::encode(payload),
                 "24039428b97f417e3c13753a4f05087b67c352e6a7fab1b982d466ef407ae5c6\
                  14ee8099d52844eb61aa95dfab4c02f72aa71e7c4c4f64c9befe2facc638e8f3\
                  cbec163fac469b502773f6fb94e664da9165b82829f641e0"
@@ -236,10 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn fingerprints_tell_keys_apart_and_recognise_them() {
-        let provider = Provider::choose();
-        let key =
-            |octet: u8| KeyMaterial::new(Algorithm::Aes128Gcm, &[octet; 20]).expect("20 bytes");
+    fn fingerprints_are_equal_only_for_equal_keys() {
+        let provider = CipherProvider::select_fastest();
+        let key = |byte: u8| KeyMaterial::new(Algorithm::Aes128Gcm, &[byte; 20]).expect("20 bytes");
         assert_eq!(provider.fingerprint(&key(1)), provider.fingerprint(&key(1)));
         assert_ne!(provider.fingerprint(&key(1)), provider.fingerprint(&key(2)));
     }

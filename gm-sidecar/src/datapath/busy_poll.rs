@@ -17,55 +17,55 @@ use nix::poll::{PollFd, PollTimeout, poll};
 
 /// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
-const LOOK: Duration = Duration::from_micros(60);
+const SPIN_DURATION: Duration = Duration::from_micros(60);
 /// Limit on unsuccessful busy polling: at most `1 / BUDGET_DIVISOR` of a thread's time.
-const SHARE: u32 = 16;
+const BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
-const MOST_SAVED: Duration = Duration::from_millis(5);
+const MAX_BUDGET: Duration = Duration::from_millis(5);
 
 /// Number of arrivals per [`RATE_WINDOW`] at which receive coalescing starts. Request/response
 /// traffic and GRO batches stay below this rate.
-const DENSE: u32 = 32;
-const PERIOD: Duration = Duration::from_millis(1);
+const HIGH_RATE_THRESHOLD: u32 = 32;
+const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
-const GATHER: Duration = Duration::from_micros(50);
+const COALESCE_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK: libc::c_ulong = 1_000;
 
 /// Minimum gap between packets for traffic to count as sparse, as request/response traffic is.
-const APART: Duration = Duration::from_micros(30);
+const MIN_SPARSE_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
-const ONE_PACKET: u64 = 2048;
+const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
 /// Idle time after which a thread frees its bulk-transfer buffers, in milliseconds.
-const REST: u16 = 1000;
+const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
 
 /// Estimator of the packet arrival rate.
 #[derive(Debug)]
-struct Density {
-    since: Instant,
+struct ArrivalRate {
+    window_start: Instant,
     arrivals: u32,
-    dense: bool,
+    is_high: bool,
 }
 
-impl Density {
+impl ArrivalRate {
     fn new(now: Instant) -> Self {
         Self {
-            since: now,
+            window_start: now,
             arrivals: 0,
-            dense: false,
+            is_high: false,
         }
     }
 
     /// Records the number of arrivals since the last call.
-    fn count(&mut self, now: Instant, arrivals: u32) {
+    fn record(&mut self, now: Instant, arrivals: u32) {
         self.arrivals = self.arrivals.saturating_add(arrivals);
-        let passed = now.saturating_duration_since(self.since);
-        if passed >= PERIOD {
-            let periods =
-                u32::try_from(passed.as_micros() / PERIOD.as_micros()).unwrap_or(u32::MAX);
+        let elapsed = now.saturating_duration_since(self.window_start);
+        if elapsed >= RATE_WINDOW {
+            let windows =
+                u32::try_from(elapsed.as_micros() / RATE_WINDOW.as_micros()).unwrap_or(u32::MAX);
             *self = Self {
-                dense: self.arrivals / periods.max(1) >= DENSE,
+                is_high: self.arrivals / windows.max(1) >= HIGH_RATE_THRESHOLD,
                 ..Self::new(now)
             };
         }
@@ -74,47 +74,47 @@ impl Density {
 
 /// Time that a thread may still spend on unsuccessful busy polling.
 #[derive(Debug)]
-struct Budget {
-    left: Duration,
-    since: Instant,
+struct PollBudget {
+    remaining: Duration,
+    refilled_at: Instant,
 }
 
-impl Budget {
+impl PollBudget {
     fn new(now: Instant) -> Self {
         Self {
-            left: MOST_SAVED,
-            since: now,
+            remaining: MAX_BUDGET,
+            refilled_at: now,
         }
     }
 
     /// Refills the budget and returns whether it covers one round of busy polling.
-    fn allows_a_look(&mut self, now: Instant) -> bool {
-        let earned = now.saturating_duration_since(self.since) / SHARE;
-        self.left = self.left.saturating_add(earned).min(MOST_SAVED);
-        self.since = now;
-        self.left >= LOOK
+    fn has_poll_budget(&mut self, now: Instant) -> bool {
+        let earned = now.saturating_duration_since(self.refilled_at) / BUDGET_DIVISOR;
+        self.remaining = self.remaining.saturating_add(earned).min(MAX_BUDGET);
+        self.refilled_at = now;
+        self.remaining >= SPIN_DURATION
     }
 
     /// Deducts the duration of an unsuccessful busy poll from the budget.
-    fn spend(&mut self, looked: Duration) {
-        self.left = self.left.saturating_sub(looked);
+    fn spend(&mut self, duration: Duration) {
+        self.remaining = self.remaining.saturating_sub(duration);
     }
 }
 
 /// Wait strategy of one packet thread.
 #[derive(Debug)]
 pub(super) struct BusyPoll {
-    budget: Budget,
-    density: Density,
+    budget: PollBudget,
+    rate: ArrivalRate,
     /// Whether the last read left packets queued in the kernel.
-    behind: bool,
+    backlogged: bool,
     /// Whether the last read returned exactly one packet.
-    single: bool,
+    last_read_single: bool,
     /// Whether the last wait lasted at least `MIN_SPARSE_GAP`.
-    apart: bool,
+    last_wait_long: bool,
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
-    alone: bool,
+    single_cpu: bool,
 }
 
 impl BusyPoll {
@@ -125,31 +125,31 @@ impl BusyPoll {
         let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK);
         let now = Instant::now();
         Self {
-            budget: Budget::new(now),
-            density: Density::new(now),
-            behind: false,
-            single: false,
-            apart: false,
-            alone: thread::available_parallelism().is_ok_and(|processors| processors.get() == 1),
+            budget: PollBudget::new(now),
+            rate: ArrivalRate::new(now),
+            backlogged: false,
+            last_read_single: false,
+            last_wait_long: false,
+            single_cpu: thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1),
         }
     }
 
     /// Records how many datagrams or GRO batches the last read returned. `more` means that packets
     /// are still queued in the kernel.
-    pub(super) fn found(&mut self, now: Instant, arrivals: u32, more: bool) {
-        self.density.count(now, arrivals);
-        self.behind = more;
+    pub(super) fn record_arrivals(&mut self, now: Instant, arrivals: u32, more: bool) {
+        self.rate.record(now, arrivals);
+        self.backlogged = more;
     }
 
     /// Records the number of packets (or GSO/GRO batches) and bytes read after the last wait.
-    pub(super) fn brought(&mut self, packets: u32, octets: u64) {
-        self.single = packets == 1 && octets <= ONE_PACKET;
+    pub(super) fn record_read(&mut self, packets: u32, bytes: u64) {
+        self.last_read_single = packets == 1 && bytes <= MAX_SINGLE_PACKET_LEN;
     }
 
     /// Returns whether packets are arriving one at a time. The thread should then forward each
     /// packet immediately, because a second read would find nothing.
-    pub(super) fn one_by_one(&self) -> bool {
-        self.single && self.apart
+    pub(super) fn is_sparse(&self) -> bool {
+        self.last_read_single && self.last_wait_long
     }
 
     /// Waits until one of `sources` is ready. With `holds_memory`, returns `false` after
@@ -160,45 +160,45 @@ impl BusyPoll {
         sources: &mut [PollFd<'_>],
         holds_memory: bool,
     ) -> nix::Result<bool> {
-        let longest = PollTimeout::from(holds_memory.then_some(REST));
-        self.apart = false;
-        if self.density.dense && !self.behind {
-            thread::sleep(GATHER);
+        let timeout = PollTimeout::from(holds_memory.then_some(BUFFER_IDLE_TIMEOUT_MS));
+        self.last_wait_long = false;
+        if self.rate.is_high && !self.backlogged {
+            thread::sleep(COALESCE_DELAY);
             if poll(sources, PollTimeout::ZERO)? > 0 {
                 return Ok(true);
             }
-            self.density.dense = false;
+            self.rate.is_high = false;
         }
-        let begin = Instant::now();
-        let found = self.wait_from(begin, sources, longest);
-        self.apart = begin.elapsed() >= APART;
+        let start = Instant::now();
+        let found = self.spin_then_block(start, sources, timeout);
+        self.last_wait_long = start.elapsed() >= MIN_SPARSE_GAP;
         found
     }
 
-    fn wait_from(
+    fn spin_then_block(
         &mut self,
-        begin: Instant,
+        start: Instant,
         sources: &mut [PollFd<'_>],
-        longest: PollTimeout,
+        timeout: PollTimeout,
     ) -> nix::Result<bool> {
-        if !self.alone && self.budget.allows_a_look(begin) {
-            if look(sources, begin)? {
+        if !self.single_cpu && self.budget.has_poll_budget(start) {
+            if spin(sources, start)? {
                 return Ok(true);
             }
-            self.budget.spend(begin.elapsed());
+            self.budget.spend(start.elapsed());
         }
-        Ok(poll(sources, longest)? > 0)
+        Ok(poll(sources, timeout)? > 0)
     }
 }
 
 /// Busy-polls `sources` until one is ready or `SPIN_DURATION` has passed since `start`. Always
 /// polls at least once.
-fn look(sources: &mut [PollFd<'_>], begin: Instant) -> nix::Result<bool> {
+fn spin(sources: &mut [PollFd<'_>], start: Instant) -> nix::Result<bool> {
     loop {
         if poll(sources, PollTimeout::ZERO)? > 0 {
             return Ok(true);
         }
-        if begin.elapsed() >= LOOK {
+        if start.elapsed() >= SPIN_DURATION {
             return Ok(false);
         }
         thread::yield_now();
@@ -213,14 +213,14 @@ mod tests {
 
     /// Simulates `waits` unsuccessful waits, 100 µs apart, and returns how many of them
     /// busy-polled.
-    fn looks_in_vain(budget: &mut Budget, from: Instant, waits: u32) -> u32 {
+    fn count_unsuccessful_spins(budget: &mut PollBudget, from: Instant, waits: u32) -> u32 {
         (0..waits)
             .filter(|&wait| {
-                let look = budget.allows_a_look(from + STEP * wait);
-                if look {
-                    budget.spend(LOOK);
+                let spun = budget.has_poll_budget(from + STEP * wait);
+                if spun {
+                    budget.spend(SPIN_DURATION);
                 }
-                look
+                spun
             })
             .count()
             .try_into()
@@ -228,80 +228,83 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_flow_is_looked_for_every_time() {
+    fn steady_flow_always_has_poll_budget() {
         let start = Instant::now();
-        let mut budget = Budget::new(start);
-        assert!((0..1000).all(|wait| budget.allows_a_look(start + STEP * wait)));
+        let mut budget = PollBudget::new(start);
+        assert!((0..1000).all(|wait| budget.has_poll_budget(start + STEP * wait)));
     }
 
     #[test]
-    fn looking_in_vain_takes_no_more_than_its_share() {
+    fn unsuccessful_polling_stays_within_budget() {
         let start = Instant::now();
-        let mut budget = Budget::new(start);
-        let looks = looks_in_vain(&mut budget, start, 10_000);
-        let most = STEP * 10_000 / SHARE + MOST_SAVED;
-        assert!(LOOK * looks <= most, "{looks} spins");
-        assert!(LOOK * (looks + 2) > most - MOST_SAVED, "{looks} spins");
+        let mut budget = PollBudget::new(start);
+        let spins = count_unsuccessful_spins(&mut budget, start, 10_000);
+        let limit = STEP * 10_000 / BUDGET_DIVISOR + MAX_BUDGET;
+        assert!(SPIN_DURATION * spins <= limit, "{spins} spins");
+        assert!(
+            SPIN_DURATION * (spins + 2) > limit - MAX_BUDGET,
+            "{spins} spins"
+        );
     }
 
     #[test]
-    fn patience_comes_back_with_time_and_is_not_saved_for_ever() {
+    fn budget_refills_up_to_the_maximum() {
         let start = Instant::now();
-        let mut budget = Budget::new(start);
-        looks_in_vain(&mut budget, start, 10_000);
+        let mut budget = PollBudget::new(start);
+        count_unsuccessful_spins(&mut budget, start, 10_000);
         let later = start + Duration::from_secs(60);
-        assert!(budget.allows_a_look(later));
-        assert_eq!(budget.left, MOST_SAVED);
+        assert!(budget.has_poll_budget(later));
+        assert_eq!(budget.remaining, MAX_BUDGET);
     }
 
     #[test]
-    fn only_a_flow_of_many_single_packets_is_dense_and_only_while_it_lasts() {
+    fn rate_is_high_only_while_many_packets_arrive() {
         let start = Instant::now();
-        let dense_after = |apart: Duration, arrivals: u32| {
-            let mut density = Density::new(start);
-            for look in 1..=100 {
-                density.count(start + apart * look, arrivals);
+        let rate_after = |gap: Duration, arrivals: u32| {
+            let mut rate = ArrivalRate::new(start);
+            for step in 1..=100 {
+                rate.record(start + gap * step, arrivals);
             }
-            density
+            rate
         };
         assert!(
-            !dense_after(Duration::from_micros(100), 1).dense,
+            !rate_after(Duration::from_micros(100), 1).is_high,
             "request/response traffic and GRO batches have a low rate"
         );
-        let mut density = dense_after(Duration::from_micros(100), 10);
-        assert!(density.dense);
-        density.count(density.since + Duration::from_secs(1), 10);
-        assert!(!density.dense);
+        let mut rate = rate_after(Duration::from_micros(100), 10);
+        assert!(rate.is_high);
+        rate.record(rate.window_start + Duration::from_secs(1), 10);
+        assert!(!rate.is_high);
     }
 
     #[test]
-    fn single_packets_far_apart_come_one_by_one_and_neither_trains_nor_what_waits_already_do() {
+    fn only_single_packets_after_long_waits_are_sparse() {
         let mut busy_poll = BusyPoll::new();
-        let mut one_by_one = |apart, packets, octets| {
-            busy_poll.apart = apart;
-            busy_poll.brought(packets, octets);
-            busy_poll.one_by_one()
+        let mut is_sparse = |long_wait, packets, bytes| {
+            busy_poll.last_wait_long = long_wait;
+            busy_poll.record_read(packets, bytes);
+            busy_poll.is_sparse()
         };
-        assert!(one_by_one(true, 1, 100));
-        assert!(!one_by_one(true, 2, 200), "two packets");
-        assert!(!one_by_one(true, 1, 60_000), "a burst");
+        assert!(is_sparse(true, 1, 100));
+        assert!(!is_sparse(true, 2, 200), "two packets");
+        assert!(!is_sparse(true, 1, 60_000), "a burst");
         assert!(
-            !one_by_one(false, 1, 100),
+            !is_sparse(false, 1, 100),
             "a packet that was already queued"
         );
     }
 
     #[test]
-    fn nothing_to_find_ends_in_sleep_and_something_is_seen() {
+    fn spin_times_out_when_idle_and_detects_readiness() {
         use nix::poll::PollFlags;
         use nix::sys::eventfd::{EfdFlags, EventFd};
         use std::os::fd::AsFd;
 
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).expect("an event");
         let mut sources = [PollFd::new(event.as_fd(), PollFlags::POLLIN)];
-        assert_eq!(look(&mut sources, Instant::now()), Ok(false));
+        assert_eq!(spin(&mut sources, Instant::now()), Ok(false));
         event.write(1).expect("eventfd write");
-        assert_eq!(look(&mut sources, Instant::now()), Ok(true));
+        assert_eq!(spin(&mut sources, Instant::now()), Ok(true));
         assert_eq!(BusyPoll::new().wait(&mut sources, false), Ok(true));
     }
 }

@@ -73,7 +73,7 @@ pub enum StartError {
     },
     /// Neither UDP nor raw ESP is enabled, or no address family is available.
     #[error("no ESP socket is configured or available")]
-    NoCarrier,
+    NoEspSocket,
     /// A thread could not be started.
     #[error("cannot start the {what} packet thread")]
     Thread {

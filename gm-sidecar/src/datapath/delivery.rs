@@ -5,54 +5,54 @@ use std::io::IoSlice;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 
-use gm_core::ip::coalesce::{self, Accepts, MAX_SEGMENTS};
+use gm_core::ip::coalesce::{self, GsoSupport, MAX_SEGMENTS};
 use nix::errno::Errno;
 use nix::sys::uio::writev;
 
 /// Counts of packets that were written to, or rejected by, the TUN device.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Delivered {
+pub(super) struct DeliveryStats {
     pub(super) packets: u64,
     /// Total length of the delivered packets.
-    pub(super) octets: u64,
-    pub(super) refused: u64,
+    pub(super) bytes: u64,
+    pub(super) rejected: u64,
 }
 
 /// Writes the packets at `ranges` in `buffer` to the TUN device, in order.
 pub(super) fn deliver(
     tun: &OwnedFd,
-    accepts: Accepts,
+    offloads: GsoSupport,
     buffer: &[u8],
-    places: &[Range<usize>],
-) -> Delivered {
-    let mut delivered = Delivered::default();
-    let mut rest = places;
+    ranges: &[Range<usize>],
+) -> DeliveryStats {
+    let mut delivered = DeliveryStats::default();
+    let mut rest = ranges;
     while !rest.is_empty() {
-        let run = coalesce::next_run(buffer, rest, accepts);
-        let (now, later) = rest.split_at(run.packets.clamp(1, rest.len()));
+        let run = coalesce::next_run(buffer, rest, offloads);
+        let (current, later) = rest.split_at(run.packets.clamp(1, rest.len()));
         rest = later;
         let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS + 1];
         parts[0] = IoSlice::new(run.head());
-        for (part, place) in parts.iter_mut().skip(1).zip(now) {
+        for (part, range) in parts.iter_mut().skip(1).zip(current) {
             *part = IoSlice::new(
                 buffer
-                    .get(place.start + run.skip..place.end)
+                    .get(range.start + run.skip..range.end)
                     .unwrap_or_default(),
             );
         }
-        match writev(tun, &parts[..=now.len()]) {
+        match writev(tun, &parts[..=current.len()]) {
             Ok(_) => {
-                delivered.packets += now.len() as u64;
-                delivered.octets += now.iter().map(|place| place.len() as u64).sum::<u64>();
+                delivered.packets += current.len() as u64;
+                delivered.bytes += current.iter().map(|range| range.len() as u64).sum::<u64>();
             }
             // The kernel rejected the GSO batch. Retry its packets individually.
-            Err(Errno::EINVAL) if now.len() > 1 => {
-                let apart = deliver(tun, Accepts::default(), buffer, now);
-                delivered.packets += apart.packets;
-                delivered.octets += apart.octets;
-                delivered.refused += apart.refused;
+            Err(Errno::EINVAL) if current.len() > 1 => {
+                let individually = deliver(tun, GsoSupport::default(), buffer, current);
+                delivered.packets += individually.packets;
+                delivered.bytes += individually.bytes;
+                delivered.rejected += individually.rejected;
             }
-            Err(_) => delivered.refused += now.len() as u64,
+            Err(_) => delivered.rejected += current.len() as u64,
         }
     }
     delivered

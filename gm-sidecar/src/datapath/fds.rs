@@ -10,20 +10,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use super::sockets::{Purpose, Sockets};
+use super::sockets::{SocketKind, Sockets};
 use super::{Config, StartError, sys};
 
-const END: u8 = 0;
+const TAG_END: u8 = 0;
 /// Tag of a TUN queue. Sockets are tagged with their [`SocketKind`].
-const DEVICE: u8 = 1;
+const TAG_DEVICE: u8 = 1;
 
 /// TUN and socket descriptors of a data path, indexed by queue.
-pub struct Files {
+pub struct DatapathFds {
     pub(super) devices: Vec<Arc<OwnedFd>>,
     pub(super) sockets: Vec<Arc<Sockets>>,
 }
 
-impl Files {
+impl DatapathFds {
     pub(super) fn open(config: &Config) -> Result<Self, StartError> {
         let devices = sys::open_tun(&config.tun_name, config.queues);
         let devices = devices.map_err(|source| StartError::Tun {
@@ -40,31 +40,31 @@ impl Files {
     /// Sends the descriptors to the peer process with `SCM_RIGHTS`.
     pub fn send(&self, mut to: &UnixStream) -> io::Result<()> {
         for (device, sockets) in self.devices.iter().zip(&self.sockets) {
-            sys::send_file(to, DEVICE, device.as_fd())?;
-            for purpose in Purpose::ALL {
-                for socket in sockets.of(purpose) {
-                    sys::send_file(to, purpose as u8, socket.as_fd())?;
+            sys::send_fd(to, TAG_DEVICE, device.as_fd())?;
+            for kind in SocketKind::ALL {
+                for socket in sockets.by_kind(kind) {
+                    sys::send_fd(to, kind as u8, socket.as_fd())?;
                 }
             }
         }
-        to.write_all(&[END])
+        to.write_all(&[TAG_END])
     }
 
     /// Receives the descriptors from the peer process. `mark` is the `SO_MARK` value already set on
     /// the sockets.
     pub fn receive(from: &UnixStream, mark: u32) -> io::Result<Self> {
         let (mut devices, mut sockets) = (Vec::new(), Vec::new());
-        while let (octet, Some(file)) = sys::receive_file(from)? {
-            let purpose = Purpose::ALL.into_iter().find(|it| *it as u8 == octet);
-            match (purpose, sockets.last_mut()) {
-                (Some(purpose), Some(queue)) => Sockets::adopt(queue, purpose, file.into()),
-                _ if octet == DEVICE => {
-                    devices.push(Arc::new(file));
-                    sockets.push(Sockets::none(mark));
+        while let (tag, Some(fd)) = sys::receive_fd(from)? {
+            let kind = SocketKind::ALL.into_iter().find(|it| *it as u8 == tag);
+            match (kind, sockets.last_mut()) {
+                (Some(kind), Some(queue)) => Sockets::adopt(queue, kind, fd.into()),
+                _ if tag == TAG_DEVICE => {
+                    devices.push(Arc::new(fd));
+                    sockets.push(Sockets::empty(mark));
                 }
                 _ => {
                     return Err(io::Error::other(format!(
-                        "unknown file descriptor tag {octet}"
+                        "unknown file descriptor tag {tag}"
                     )));
                 }
             }

@@ -9,40 +9,40 @@ use std::thread::JoinHandle;
 use gm_core::esp::{Encapsulation, SenderId, Spi};
 use gm_core::offenders::Offender;
 pub use gm_core::sad::InstallError;
-use gm_core::sad::{Installed, Queues, Registry, Totals, WindowUsage};
+use gm_core::sad::{CounterRegistry, InstalledPlane, Queues, Totals, WindowUsage};
 use gm_core::{DataPlane, DropReason};
 use runtime::lock;
 use tokio::sync::mpsc;
 
-use super::aead::Provider;
+use super::aead::CipherProvider;
 use super::events::{IkeDatagram, UnknownSpi};
-use super::fds::Files;
-use super::pmtu_reports::PathReports;
+use super::fds::DatapathFds;
+use super::pmtu_reports::PmtuListener;
 use super::receiving::Receiver;
-use super::rx_fast_path::Diversion;
+use super::rx_fast_path::RxFastPath;
 use super::sending::Sender;
 use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
 use super::{Config, StartError, link, sys};
 
-/// Maximum number of anti-replay windows. Each window uses [`gm_core::sad::ReplayTable::OCTETS`]
-/// bytes.
-const MOST_SENDERS: usize = 65_536;
+/// Maximum number of anti-replay windows. Each window uses
+/// [`gm_core::sad::ReplayTable::BYTES_PER_WINDOW`] bytes.
+const MAX_REPLAY_WINDOWS: usize = 65_536;
 /// Transmit queue length of the TUN device, in packets. The kernel's default of 500 overflows when
 /// the send thread waits a few milliseconds for a busy CPU.
-const QUEUE: u32 = 4096;
+const TUN_QUEUE_LEN: u32 = 4096;
 /// Capacity of the channel that passes IKE messages to the control plane.
-const IKE_QUEUE: usize = 256;
+const IKE_QUEUE_LEN: usize = 256;
 /// Sender-ID width assumed until a group's policy specifies one.
-const SENDER_ID_BITS: u8 = 24;
+const DEFAULT_SENDER_ID_BITS: u8 = 24;
 
 /// A running data path. Dropping the handle stops the threads and removes the TUN device.
 pub struct Handle {
     shared: Arc<Shared>,
-    provider: Provider,
-    registry: Mutex<Registry>,
+    provider: CipherProvider,
+    registry: Mutex<CounterRegistry>,
     threads: Vec<JoinHandle<()>>,
-    files: Files,
+    fds: DatapathFds,
     queues: Queues,
     sender_id_bits: AtomicU8,
     tun_name: String,
@@ -51,7 +51,7 @@ pub struct Handle {
     link_mtu: u16,
     unknown_spi: Mutex<Option<mpsc::Receiver<UnknownSpi>>>,
     ike: Mutex<Option<mpsc::Receiver<IkeDatagram>>>,
-    diversion: Arc<Diversion>,
+    fast_path: Arc<RxFastPath>,
 }
 
 /// Sends IKE messages from the ESP port.
@@ -82,7 +82,7 @@ pub struct SaStatistics {
     pub spi: Spi,
     pub totals: Totals,
     /// Number of IVs remaining for our Sender-ID, or `None` if the SA is not used for sending.
-    pub counter_left: Option<u64>,
+    pub remaining_ivs: Option<u64>,
 }
 
 /// Receive statistics for one sender on one SA.
@@ -97,49 +97,49 @@ pub struct SenderStatistics {
 }
 
 impl Handle {
-    pub(super) fn start(config: Config, files: Files) -> Result<Self, StartError> {
+    pub(super) fn start(config: Config, fds: DatapathFds) -> Result<Self, StartError> {
         let tun_index = nix::net::if_::if_nametoindex(config.tun_name.as_str());
         let tun_index = tun_index.map_err(|error| StartError::Tun {
             name: config.tun_name.clone(),
             source: error.into(),
         })?;
-        let (tuns, sockets) = (files.devices.clone(), files.sockets.clone());
-        let accepts = tuns.first().map(|tun| sys::offload(tun));
-        let accepts = accepts.unwrap_or_default();
-        let provider = Provider::choose();
+        let (tuns, sockets) = (fds.devices.clone(), fds.sockets.clone());
+        let offloads = tuns.first().map(|tun| sys::enable_offloads(tun));
+        let offloads = offloads.unwrap_or_default();
+        let provider = CipherProvider::select_fastest();
         tracing::info!(
             library = provider.backend().name(),
             "packet cipher selected"
         );
-        let nothing = Installed::empty(config.link_mtu);
-        let shared = Shared::new(nothing, MOST_SENDERS, config.queues);
+        let empty = InstalledPlane::empty(config.link_mtu);
+        let shared = Shared::new(empty, MAX_REPLAY_WINDOWS, config.queues);
         let shared = shared.map_err(|error| StartError::Thread {
             what: "sending",
             source: error.into(),
         })?;
         let shared = Arc::new(shared);
         let (unknown_sender, unknown_receiver) = mpsc::channel(16);
-        let (ike_sender, ike_receiver) = mpsc::channel(IKE_QUEUE);
+        let (ike_sender, ike_receiver) = mpsc::channel(IKE_QUEUE_LEN);
         let interfaces = if config.raw { &*config.interfaces } else { &[] };
-        let diversion = Diversion::new(&config.member, interfaces, config.mark, sockets.clone());
+        let fast_path = RxFastPath::new(&config.member, interfaces, config.mark, sockets.clone());
         let mut handle = Self {
             shared: Arc::clone(&shared),
             provider,
-            registry: Mutex::new(Registry::default()),
+            registry: Mutex::new(CounterRegistry::default()),
             threads: Vec::new(),
-            files,
+            fds,
             queues: config.queues,
-            sender_id_bits: AtomicU8::new(SENDER_ID_BITS),
+            sender_id_bits: AtomicU8::new(DEFAULT_SENDER_ID_BITS),
             tun_name: config.tun_name.clone(),
             tun_index,
             tun_mtu: AtomicU16::new(0),
             link_mtu: config.link_mtu,
             unknown_spi: Mutex::new(Some(unknown_receiver)),
             ike: Mutex::new(Some(ike_receiver)),
-            diversion: Arc::new(diversion),
+            fast_path: Arc::new(fast_path),
         };
         if config.forwards {
-            match PathReports::open(shared.clone()) {
+            match PmtuListener::open(shared.clone()) {
                 Ok(reports) => {
                     handle.spawn("getvpn-paths", "path report", move || reports.run())?
                 }
@@ -153,11 +153,11 @@ impl Handle {
                 shared: Arc::clone(&shared),
                 queue,
                 tun: Arc::clone(&tun),
-                accepts,
+                offloads,
                 sockets: Arc::clone(&sockets),
                 unknown_spi: unknown_sender.clone(),
                 ike: ike_sender.clone(),
-                diversion: Arc::clone(&handle.diversion),
+                fast_path: Arc::clone(&handle.fast_path),
             };
             let sender = Sender {
                 shared: Arc::clone(&shared),
@@ -198,7 +198,7 @@ impl Handle {
             source,
         };
         if let Some(socket) = self.any_socket() {
-            if let Err(error) = link::set_queue_length(self.tun_index, QUEUE) {
+            if let Err(error) = link::set_queue_length(self.tun_index, TUN_QUEUE_LEN) {
                 tracing::warn!(%error, "cannot increase the TUN device's queue length; bursts may lose packets");
             }
             if let Err(error) = link::disable_link_local(self.tun_index) {
@@ -206,23 +206,23 @@ impl Handle {
             }
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;
         }
-        self.steer(SENDER_ID_BITS)
+        self.steer(DEFAULT_SENDER_ID_BITS)
             .map_err(|source| StartError::Socket {
                 what: "UDP port 4500",
                 source,
             })?;
-        self.follow_mtu();
+        self.sync_tun_mtu();
         Ok(())
     }
 
     /// Allows the packet threads to start reading packets.
-    pub fn begin(&self) {
-        self.shared.begin();
+    pub fn activate(&self) {
+        self.shared.activate();
     }
 
     /// Returns the descriptors of the TUN device and the sockets.
-    pub fn files(&self) -> &Files {
-        &self.files
+    pub fn fds(&self) -> &DatapathFds {
+        &self.fds
     }
 
     /// Atomically installs `data_plane` and adjusts the TUN MTU to its SAs. If `data_plane` is
@@ -230,12 +230,12 @@ impl Handle {
     pub fn install(&self, data_plane: DataPlane) -> Result<(), InstallError> {
         let mut associations = data_plane.associations.iter();
         if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
-            self.diversion.disinherit();
+            self.fast_path.remove_stale_rules();
         }
         // The registry lock also serializes concurrent installs.
         let mut registry = lock(&self.registry);
         let generation = self.shared.installed.load().generation() + 1;
-        let installed = Installed::new(
+        let installed = InstalledPlane::new(
             &data_plane,
             generation,
             self.link_mtu,
@@ -244,7 +244,7 @@ impl Handle {
         )?;
         self.shared.installed.store(Arc::new(installed));
         self.shared.wake_all();
-        self.follow_mtu();
+        self.sync_tun_mtu();
         if let Some(sa) = data_plane.associations.first()
             && sa.sender_id_bits
                 != self
@@ -262,24 +262,24 @@ impl Handle {
         if self.queues == Queues::ONE {
             return Ok(());
         }
-        let mut all = self.files.sockets.iter().enumerate();
+        let mut all = self.fds.sockets.iter().enumerate();
         all.try_for_each(|(queue, sockets)| sockets.steer(queue, self.queues, sender_id_bits))
     }
 
     /// Returns an arbitrary socket, for interface ioctls.
     fn any_socket(&self) -> Option<RawFd> {
-        let source = self.files.sockets.first()?.receivers().next()?;
+        let source = self.fds.sockets.first()?.receivers().next()?;
         Some(source.socket.as_raw_fd())
     }
 
     /// Sets the receivers for unicast copies of multicast packets, per group. Listing a group also
     /// enables accepting such copies from other members.
-    pub fn copy_multicast(&self, copies: MulticastCopies) {
+    pub fn set_multicast_copies(&self, copies: MulticastCopies) {
         self.shared.copies.store(Arc::new(copies));
     }
 
     /// Sets the TUN MTU to the inner MTU of the installed SAs.
-    fn follow_mtu(&self) {
+    fn sync_tun_mtu(&self) {
         let mtu = self.shared.installed.load().inner_mtu();
         if mtu == self.tun_mtu.load(Ordering::Relaxed) {
             return;
@@ -295,13 +295,13 @@ impl Handle {
 
     pub fn counters(&self) -> CountersSnapshot {
         let queues = self.shared.all_totals();
-        let sum = |of: fn(&Totals) -> u64| queues.iter().map(of).sum();
+        let sum = |field: fn(&Totals) -> u64| queues.iter().map(field).sum();
         CountersSnapshot {
             totals: Totals {
                 sent_packets: sum(|queue| queue.sent_packets),
-                sent_octets: sum(|queue| queue.sent_octets),
+                sent_bytes: sum(|queue| queue.sent_bytes),
                 received_packets: sum(|queue| queue.received_packets),
-                received_octets: sum(|queue| queue.received_octets),
+                received_bytes: sum(|queue| queue.received_bytes),
             },
             queues,
             drops: self.shared.drops.iter().collect(),
@@ -309,7 +309,7 @@ impl Handle {
     }
 
     /// Returns each queue's records of the senders whose packets most recently failed anti-replay
-    /// checks. See [`gm_core::offenders::last_of_group`].
+    /// checks. See [`gm_core::offenders::recent_offenders`].
     pub fn offenders(&self) -> Vec<Offender> {
         self.shared.all_offenders()
     }
@@ -323,7 +323,11 @@ impl Handle {
             .map(|sa| SaStatistics {
                 spi: sa.spi,
                 totals: sa.counters.read(),
-                counter_left: sa.senders.iter().map(|(_, counter)| counter.left()).min(),
+                remaining_ivs: sa
+                    .senders
+                    .iter()
+                    .map(|(_, counter)| counter.remaining())
+                    .min(),
             })
             .collect()
     }
@@ -362,16 +366,16 @@ impl Handle {
     /// Returns a sender for IKE messages from the ESP port, whose socket the data path owns.
     pub fn ike_sender(&self) -> IkeSender {
         // There is at least one queue.
-        IkeSender(Arc::clone(&self.files.sockets[0]))
+        IkeSender(Arc::clone(&self.fds.sockets[0]))
     }
 
     /// Returns whether ESP can be sent and received with `encapsulation`. Raw ESP requires
     /// `CAP_NET_RAW`.
-    pub fn carries(&self, encapsulation: Encapsulation) -> bool {
-        self.files
+    pub fn supports(&self, encapsulation: Encapsulation) -> bool {
+        self.fds
             .sockets
             .iter()
-            .all(|sockets| sockets.carries(encapsulation))
+            .all(|sockets| sockets.supports(encapsulation))
     }
 
     pub fn tun_name(&self) -> &str {
@@ -401,6 +405,6 @@ impl Drop for Handle {
                 tracing::error!("a packet thread panicked");
             }
         }
-        self.diversion.end();
+        self.fast_path.shutdown();
     }
 }

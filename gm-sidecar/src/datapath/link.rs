@@ -18,16 +18,16 @@ use crate::netlink;
 pub(super) fn disable_link_local(device: u32) -> io::Result<()> {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     let settings = vec![AfSpecUnspec::Inet6(vec![mode])];
-    set(device, LinkAttribute::AfSpecUnspec(settings))
+    set_link_attribute(device, LinkAttribute::AfSpecUnspec(settings))
 }
 
 /// Sets how many packets the device queues before the kernel drops more. Unlike `SIOCSIFTXQLEN`,
 /// netlink allows this in a user namespace.
 pub(super) fn set_queue_length(device: u32, packets: u32) -> io::Result<()> {
-    set(device, LinkAttribute::TxQueueLen(packets))
+    set_link_attribute(device, LinkAttribute::TxQueueLen(packets))
 }
 
-fn set(device: u32, attribute: LinkAttribute) -> io::Result<()> {
+fn set_link_attribute(device: u32, attribute: LinkAttribute) -> io::Result<()> {
     let mut message = LinkUnspec::new_with_index(device).build();
     message.attributes.push(attribute);
 

@@ -24,10 +24,10 @@ mod steering;
 mod sys;
 mod wire;
 
-pub use aead::Provider;
+pub use aead::CipherProvider;
 pub use config::{Config, StartError};
 pub use events::{IkeDatagram, UnknownSpi};
-pub use fds::Files;
+pub use fds::DatapathFds;
 pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
@@ -42,15 +42,15 @@ pub use gm_core::sad::Totals;
 /// packet threads there. If the device or a socket cannot be opened, fails without leaving anything
 /// behind.
 pub fn start(config: Config) -> Result<Handle, StartError> {
-    let files = Files::open(&config)?;
-    let handle = Handle::start(config, files)?;
+    let fds = DatapathFds::open(&config)?;
+    let handle = Handle::start(config, fds)?;
     handle.prepare_device()?;
-    handle.begin();
+    handle.activate();
     Ok(handle)
 }
 
 /// Starts a data path in standby on the TUN device and sockets of a running data path. The new data
 /// path does not reconfigure them and reads no packets until [`Handle::activate`].
-pub fn stand_by(config: Config, files: Files) -> Result<Handle, StartError> {
-    Handle::start(config, files)
+pub fn start_standby(config: Config, fds: DatapathFds) -> Result<Handle, StartError> {
+    Handle::start(config, fds)
 }

@@ -21,16 +21,18 @@ use gm_core::ip::header::Header;
 use runtime::lock;
 
 use super::sockets::Sockets;
-use crate::firewall::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
+use crate::firewall::{
+    FirewallError, TableFamily, delete_table_commands, fast_path_mark, nft, remove_table,
+};
 
 /// Maximum length of a packet on the fast path, in bytes.
-pub(super) const LONGEST: usize = 2047;
+pub(super) const MAX_PACKET_LEN: usize = 2047;
 /// How long new flows are collected into one nftables update.
-const GATHERED: Duration = Duration::from_millis(500);
+const BATCH_WINDOW: Duration = Duration::from_millis(500);
 /// Minimum interval between two submissions of the same flow to the fast path.
-const AGAIN: Duration = Duration::from_secs(10);
+const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of flows queued for the worker, and of flows tracked by each receive thread.
-const WAITING: usize = 1024;
+const MAX_PENDING_FLOWS: usize = 1024;
 
 /// An ESP flow, identified by source, destination and SPI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,7 +44,7 @@ pub(super) struct Flow {
 
 impl Flow {
     /// Extracts the flow of an ESP packet. Returns `None` for IPv6 or a truncated packet.
-    pub(super) fn of(packet: &[u8], header: &Header) -> Option<Self> {
+    pub(super) fn from_packet(packet: &[u8], header: &Header) -> Option<Self> {
         let (IpAddr::V4(source), IpAddr::V4(destination)) = (header.source, header.destination)
         else {
             return None;
@@ -58,10 +60,10 @@ impl Flow {
 
 /// The fast path's nftables rules and the worker thread that updates them. The worker starts with
 /// the first flow.
-pub(super) struct Diversion {
+pub(super) struct RxFastPath {
     rules: Rules,
     sockets: Vec<Arc<Sockets>>,
-    inherited: Once,
+    stale_rules_removed: Once,
     worker: Mutex<Option<Worker>>,
 }
 
@@ -79,28 +81,30 @@ struct Rules {
 
 /// Flows that one receive thread recently submitted to the fast path.
 #[derive(Default)]
-pub(super) struct Told(HashMap<Flow, Instant>);
+pub(super) struct SubmittedFlows(HashMap<Flow, Instant>);
 
-impl Told {
+impl SubmittedFlows {
     /// Returns whether `flow` should be submitted to the fast path now, and records the submission
     /// if so.
-    pub(super) fn is_due(&mut self, flow: Flow, now: Instant) -> bool {
-        let fresh = |told: &Instant| now.saturating_duration_since(*told) < AGAIN;
+    pub(super) fn should_submit(&mut self, flow: Flow, now: Instant) -> bool {
+        let fresh = |submitted_at: &Instant| {
+            now.saturating_duration_since(*submitted_at) < RESUBMIT_INTERVAL
+        };
         if self.0.get(&flow).is_some_and(fresh) {
             return false;
         }
-        if self.0.len() >= WAITING {
-            self.0.retain(|_, told| fresh(told));
+        if self.0.len() >= MAX_PENDING_FLOWS {
+            self.0.retain(|_, submitted_at| fresh(submitted_at));
         }
-        let has_room = self.0.len() < WAITING;
-        if has_room {
+        let has_capacity = self.0.len() < MAX_PENDING_FLOWS;
+        if has_capacity {
             self.0.insert(flow, now);
         }
-        has_room
+        has_capacity
     }
 }
 
-impl Diversion {
+impl RxFastPath {
     /// Creates the fast path for packets that arrive on `interfaces`.
     pub(super) fn new(
         member: &str,
@@ -109,14 +113,14 @@ impl Diversion {
         sockets: Vec<Arc<Sockets>>,
     ) -> Self {
         let rules = Rules {
-            table: table(member),
+            table: table_name(member),
             interfaces: interfaces.to_vec(),
-            mark: diversion_mark(mark),
+            mark: fast_path_mark(mark),
         };
         Self {
             rules,
             sockets,
-            inherited: Once::new(),
+            stale_rules_removed: Once::new(),
             worker: Mutex::default(),
         }
     }
@@ -124,8 +128,8 @@ impl Diversion {
     /// Removes the rules left by a previous process, because no socket would receive the packets
     /// that they mark. Must be called before the first raw ESP SA is installed. Later calls do
     /// nothing.
-    pub(super) fn disinherit(&self) {
-        self.inherited.call_once(|| {
+    pub(super) fn remove_stale_rules(&self) {
+        self.stale_rules_removed.call_once(|| {
             if !self.rules.interfaces.is_empty()
                 && let Err(error) = remove_table(TableFamily::Netdev, &self.rules.table)
             {
@@ -135,15 +139,15 @@ impl Diversion {
     }
 
     /// Queues `flow` to be moved to the fast path. This is asynchronous and best-effort.
-    pub(super) fn divert(&self, flow: Flow) {
+    pub(super) fn add_flow(&self, flow: Flow) {
         if self.rules.interfaces.is_empty() {
             return;
         }
         let mut worker = lock(&self.worker);
         if worker.is_none() {
-            let (flows, waiting) = sync_channel(WAITING);
+            let (flows, receiver) = sync_channel(MAX_PENDING_FLOWS);
             let (rules, sockets) = (self.rules.clone(), self.sockets.clone());
-            let run = move || work(&rules, &sockets, &waiting);
+            let run = move || run_worker(&rules, &sockets, &receiver);
             let thread = std::thread::Builder::new().name("getvpn-flows".to_owned());
             *worker = thread
                 .spawn(run)
@@ -157,7 +161,7 @@ impl Diversion {
     }
 
     /// Stops the worker and blocks until it has removed the rules.
-    pub(super) fn end(&self) {
+    pub(super) fn shutdown(&self) {
         let worker = lock(&self.worker).take();
         if let Some(Worker { flows, thread }) = worker {
             drop(flows);
@@ -166,21 +170,22 @@ impl Diversion {
     }
 }
 
-fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
-    if let Err(error) = begin(rules, sockets) {
+fn run_worker(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
+    if let Err(error) = enable(rules, sockets) {
         tracing::info!(%error, "raw ESP is received through the IP stack, which is slower");
         return;
     }
     while let Ok(first) = flows.recv() {
-        let mut together = vec![first];
-        let until = Instant::now() + GATHERED;
-        while let Ok(flow) = flows.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            together.push(flow);
+        let mut batch = vec![first];
+        let deadline = Instant::now() + BATCH_WINDOW;
+        while let Ok(flow) = flows.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
+            batch.push(flow);
         }
         // On failure, reinstall the table and retry: another process may have flushed the host's
         // ruleset.
-        let added = rules.add(&together);
-        if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&together))) {
+        let added = rules.add(&batch);
+        if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&batch))) {
             tracing::debug!(%error, "cannot add flows to the raw ESP fast path");
         }
     }
@@ -189,50 +194,50 @@ fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
     }
 }
 
-fn begin(rules: &Rules, sockets: &[Arc<Sockets>]) -> Result<(), Box<dyn Error>> {
+fn enable(rules: &Rules, sockets: &[Arc<Sockets>]) -> Result<(), Box<dyn Error>> {
     sockets
         .iter()
-        .try_for_each(|sockets| sockets.take_diverted())?;
+        .try_for_each(|sockets| sockets.enable_fast_path())?;
     Ok(rules.install()?)
 }
 
-fn table(member: &str) -> String {
+fn table_name(member: &str) -> String {
     format!("getvpn_{member}_esp")
 }
 
 /// Removes the fast path rules of `member`, if there are any.
-pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(TableFamily::Netdev, &table(member))
+pub(crate) fn remove(member: &str) -> Result<(), FirewallError> {
+    remove_table(TableFamily::Netdev, &table_name(member))
 }
 
 impl Rules {
-    fn install(&self) -> Result<(), GuardError> {
+    fn install(&self) -> Result<(), FirewallError> {
         let Self { table, mark, .. } = self;
         let interfaces: Vec<String> = self
             .interfaces
             .iter()
             .map(|name| format!("{name:?}"))
             .collect();
-        let text = format!(
+        let script = format!(
             "{}table netdev {table} {{\n\
              \tset flows {{ typeof ip saddr . ip daddr . esp spi; size 65536; flags timeout; timeout 1m; }}\n\
              \tchain arriving {{\n\t\ttype filter hook ingress devices = {{ {} }} priority filter; policy accept;\n\
-             \t\tmeta pkttype host ip protocol esp ip hdrlength 5 ip frag-off & 0x3fff == 0 ip length <= {LONGEST} \
+             \t\tmeta pkttype host ip protocol esp ip hdrlength 5 ip frag-off & 0x3fff == 0 ip length <= {MAX_PACKET_LEN} \
              ip saddr . ip daddr . esp spi @flows meta mark set {mark:#x} meta pkttype set other\n\t}}\n}}\n",
-            without("netdev", table),
+            delete_table_commands("netdev", table),
             interfaces.join(", "),
         );
-        nft(&["-f", "-"], &text).map(drop)
+        nft(&["-f", "-"], &script).map(drop)
     }
 
-    fn add(&self, flows: &[Flow]) -> Result<(), GuardError> {
+    fn add(&self, flows: &[Flow]) -> Result<(), FirewallError> {
         let elements: Vec<String> = flows
             .iter()
             .map(|flow| format!("{} . {} . {}", flow.source, flow.destination, flow.spi.0))
             .collect();
         let (table, elements) = (&self.table, elements.join(", "));
-        let text = format!("add element netdev {table} flows {{ {elements} }}\n");
-        nft(&["-f", "-"], &text).map(drop)
+        let script = format!("add element netdev {table} flows {{ {elements} }}\n");
+        nft(&["-f", "-"], &script).map(drop)
     }
 }
 
@@ -247,30 +252,30 @@ mod tests {
 
     use super::*;
     use crate::datapath::{Config, sys};
-    use crate::test_netns::{in_own_network, ip};
+    use crate::test_netns::{in_new_netns, ip};
 
     const MEMBER: &str = "m-1";
-    const OURS: Flow = Flow {
+    const TEST_FLOW: Flow = Flow {
         source: Ipv4Addr::new(192, 0, 2, 2),
         destination: Ipv4Addr::new(192, 0, 2, 1),
         spi: Spi(0x1234_5678),
     };
 
     /// Drains the sockets and returns, for each packet, whether it arrived on the fast path.
-    fn arrived(sockets: &Sockets) -> Vec<bool> {
+    fn drain(sockets: &Sockets) -> Vec<bool> {
         let mut arrived = Vec::new();
-        let mut buffer = [0; LONGEST];
+        let mut buffer = [0; MAX_PACKET_LEN];
         for source in sockets.receivers() {
             let socket = source.socket.as_raw_fd();
             let mut next = || {
-                if source.is_diverted {
-                    sys::receive_several(socket, &mut buffer, LONGEST, &mut [0]).is_ok()
+                if source.is_fast_path {
+                    sys::receive_batch(socket, &mut buffer, MAX_PACKET_LEN, &mut [0]).is_ok()
                 } else {
                     sys::receive(socket, &mut buffer).is_ok()
                 }
             };
             while next() {
-                arrived.push(source.is_diverted);
+                arrived.push(source.is_fast_path);
             }
         }
         arrived
@@ -278,8 +283,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn packets_of_a_known_flow_come_past_the_stack_and_every_packet_comes_once() {
-        in_own_network(|| {
+    fn known_flow_uses_fast_path_without_loss_or_duplicates() {
+        in_new_netns(|| {
             ip("link add eth0 address 02:00:00:00:00:01 type veth peer name far");
             ip("link set far up");
             ip("link set eth0 up");
@@ -292,37 +297,37 @@ mod tests {
             });
             let sockets = Arc::new(sockets.expect("sockets"));
             let all = vec![Arc::clone(&sockets)];
-            let diversion = || Diversion::new(MEMBER, &["eth0".to_owned()], 0x47, all.clone());
-            let (diversion, later) = (diversion(), diversion());
+            let fast_path = || RxFastPath::new(MEMBER, &["eth0".to_owned()], 0x47, all.clone());
+            let (fast_path, successor) = (fast_path(), fast_path());
 
             let link = Socket::new(Domain::PACKET, Type::DGRAM, None).expect("a socket");
             let far = nix::net::if_::if_nametoindex("far").expect("an interface");
-            let to = sys::ethernet(far, [2, 0, 0, 0, 0, 1]);
+            let to = sys::ethernet_sockaddr(far, [2, 0, 0, 0, 0, 1]);
             let send = |spi: Spi| {
                 let route = Route {
                     family: Family::V4,
-                    source: OURS.source.into(),
-                    destination: OURS.destination.into(),
+                    source: TEST_FLOW.source.into(),
+                    destination: TEST_FLOW.destination.into(),
                     encapsulation: Encapsulation::Raw,
                     group_id: 1,
                     traffic_class: 0,
                     hop_limit: 64,
-                    spread: 0,
+                    source_port_index: 0,
                     dont_fragment: true,
-                    in_fragments: false,
+                    fragment_outer: false,
                 };
                 let packet = [spi.0.to_be_bytes().as_slice(), &[7; 80]].concat();
                 let header = |length| route.ipv4_header(length);
                 let socket = link.as_raw_fd();
-                let gone = sys::send_frames(socket, &to, &packet, packet.len(), header);
-                assert_eq!(gone, packet.len());
-                arrived(&sockets)
+                let sent = sys::send_frames(socket, &to, &packet, packet.len(), header);
+                assert_eq!(sent, packet.len());
+                drain(&sockets)
             };
-            assert_eq!(send(OURS.spi), [false]);
-            diversion.divert(OURS);
+            assert_eq!(send(TEST_FLOW.spi), [false]);
+            fast_path.add_flow(TEST_FLOW);
             let deadline = Instant::now() + Duration::from_secs(60);
             loop {
-                match send(OURS.spi).as_slice() {
+                match send(TEST_FLOW.spi).as_slice() {
                     [true] => break,
                     [false] => assert!(
                         Instant::now() < deadline,
@@ -332,11 +337,11 @@ mod tests {
                 }
             }
             assert_eq!(send(Spi(0x1234_5679)), [false]);
-            assert_eq!(send(OURS.spi), [true]);
-            later.disinherit();
-            assert_eq!(send(OURS.spi), [false]);
-            diversion.end();
-            assert_eq!(send(OURS.spi), [false]);
+            assert_eq!(send(TEST_FLOW.spi), [true]);
+            successor.remove_stale_rules();
+            assert_eq!(send(TEST_FLOW.spi), [false]);
+            fast_path.shutdown();
+            assert_eq!(send(TEST_FLOW.spi), [false]);
         });
     }
 }

@@ -10,19 +10,19 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags};
 
 use super::busy_poll::BusyPoll;
-use super::shared::{Shared, Side};
+use super::shared::{Shared, ThreadRole};
 use super::sockets::Sockets;
-use super::wire::Wire;
+use super::wire::Transmitter;
 
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.
-const BATCH: u32 = 64;
+const MAX_READS_PER_BATCH: u32 = 64;
 /// Number of large packets to read before sending one. Reading ahead outpaces new arrivals, so the
 /// TUN queue drains quickly.
-const AHEAD: u32 = 4;
+const READ_AHEAD_PACKETS: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
-const PAUSE: Duration = Duration::from_millis(100);
+const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// State of a send thread.
 pub(super) struct Sender {
@@ -37,7 +37,7 @@ pub(super) struct Sender {
 impl Sender {
     /// Sends packets until the data path is stopped.
     pub(super) fn run(&self) {
-        let mut wire = Wire::new(
+        let mut wire = Transmitter::new(
             &self.shared,
             &self.sockets,
             &self.tun,
@@ -45,31 +45,40 @@ impl Sender {
             self.multicast_interface,
         );
         let drops = Arc::clone(&self.shared.drops);
-        let mut outbound = Outbound::new(drops, self.sockets.spreads()).on_queue(self.queue);
+        let mut outbound =
+            Outbound::new(drops, self.sockets.source_port_count()).with_queue(self.queue);
         let mut backlog = Backlog::default();
         let mut busy_poll = BusyPoll::new();
         let mut sources = [
             PollFd::new(self.tun.as_fd(), PollFlags::POLLIN),
             PollFd::new(
-                self.shared.wake(self.queue, Side::Out).as_fd(),
+                self.shared.wake_fd(self.queue, ThreadRole::Out).as_fd(),
                 PollFlags::POLLIN,
             ),
         ];
-        self.shared.wait_for_beginning();
-        while !self.shared.stopping() {
+        self.shared.wait_until_active();
+        while !self.shared.is_stopping() {
             // Treat an interrupted poll as a spurious wakeup.
-            if busy_poll.wait(&mut sources, backlog.is_large()) == Ok(false) {
+            if busy_poll.wait(&mut sources, backlog.has_spare_buffers()) == Ok(false) {
                 backlog.shrink();
                 continue;
             }
             if sources[1].any() == Some(true) {
-                self.shared.handle_wake(self.queue, Side::Out);
+                self.shared.handle_wake(self.queue, ThreadRole::Out);
             }
-            let most = if busy_poll.one_by_one() { 1 } else { BATCH };
-            let (mut reads, octets) = self.batch(most, &mut outbound, &mut wire, &mut backlog);
-            busy_poll.brought(reads, octets);
-            while (reads == BATCH || !backlog.is_empty()) && !self.shared.stopping() {
-                (reads, _) = self.batch(BATCH, &mut outbound, &mut wire, &mut backlog);
+            let max_reads = if busy_poll.is_sparse() {
+                1
+            } else {
+                MAX_READS_PER_BATCH
+            };
+            let (mut reads, bytes) =
+                self.send_batch(max_reads, &mut outbound, &mut wire, &mut backlog);
+            busy_poll.record_read(reads, bytes);
+            while (reads == MAX_READS_PER_BATCH || !backlog.is_empty())
+                && !self.shared.is_stopping()
+            {
+                (reads, _) =
+                    self.send_batch(MAX_READS_PER_BATCH, &mut outbound, &mut wire, &mut backlog);
             }
         }
     }
@@ -77,33 +86,33 @@ impl Sender {
     /// Reads from the TUN device until it is empty, at most `max_reads` times, and sends the
     /// packets. Large packets may remain in `backlog`. Returns the number of successful reads and
     /// the bytes sent.
-    fn batch(
+    fn send_batch(
         &self,
-        most: u32,
+        max_reads: u32,
         outbound: &mut Outbound,
-        wire: &mut Wire<'_>,
+        wire: &mut Transmitter<'_>,
         backlog: &mut Backlog,
     ) -> (u32, u64) {
         let installed = self.shared.installed.load();
         let now = Instant::now();
-        for report in self.shared.path_reports(self.queue) {
-            outbound.learn_path(report.destination, report.octets, now);
+        for report in self.shared.take_pmtu_reports(self.queue) {
+            outbound.learn_path_mtu(report.destination, report.mtu, now);
         }
         let mut reads = 0;
         let mut failed = false;
         loop {
-            let (mut ahead, mut passed) = (0, false);
+            let (mut ahead, mut skipped_backlog) = (0, false);
             while !failed
-                && reads < most
-                && ahead < AHEAD
-                && let Some(room) = backlog.room()
+                && reads < max_reads
+                && ahead < READ_AHEAD_PACKETS
+                && let Some(buffer) = backlog.read_buffer()
             {
-                match nix::unistd::read(&self.tun, room) {
+                match nix::unistd::read(&self.tun, buffer) {
                     Ok(length) => {
                         reads += 1;
-                        if let Some(packet) = backlog.take(length) {
+                        if let Some(packet) = backlog.enqueue(length) {
                             outbound.handle(&installed, now, packet, wire);
-                            passed = true;
+                            skipped_backlog = true;
                         } else {
                             ahead += 1;
                         }
@@ -115,25 +124,25 @@ impl Sender {
                     Err(_) => failed = true,
                 }
             }
-            if passed && !backlog.is_empty() {
+            if skipped_backlog && !backlog.is_empty() {
                 // Flush now, so that packets that skipped the backlog do not wait for a bulk flow's
                 // burst.
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };
             outbound.handle(&installed, now, packet, wire);
-            if reads >= most {
+            if reads >= max_reads {
                 break;
             }
         }
         outbound.flush(now, wire);
-        let (packets, octets) = outbound.take_totals();
+        let (packets, bytes) = outbound.take_totals();
         if packets > 0 {
-            self.shared.totals(self.queue).add_sent(packets, octets);
+            self.shared.totals(self.queue).add_sent(packets, bytes);
         }
         if failed {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(READ_ERROR_BACKOFF);
         }
-        (reads, octets)
+        (reads, bytes)
     }
 }

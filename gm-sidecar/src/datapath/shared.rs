@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::offenders::{Offender, Offenders};
-use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, TrafficCounters};
+use gm_core::sad::{InstalledPlane, PathMtuReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
 
 /// Maximum number of path MTU reports queued for a send thread.
-const MOST_REPORTS: usize = 64;
+const MAX_PENDING_PMTU_REPORTS: usize = 64;
 
 /// Receivers of unicast copies of multicast packets, by group ID, for networks without multicast.
 /// Groups that are not listed use native multicast.
@@ -30,12 +30,12 @@ impl MulticastCopies {
 
 /// Shared state of one data path.
 pub(super) struct Shared {
-    pub(super) installed: ArcSwap<Installed>,
+    pub(super) installed: ArcSwap<InstalledPlane>,
     pub(super) copies: ArcSwap<MulticastCopies>,
     pub(super) drops: Arc<DropCounters>,
     pub(super) windows: Arc<ReplayWindows>,
     queues: Vec<Queue>,
-    begun: OnceLock<()>,
+    activated: OnceLock<()>,
     stop: AtomicBool,
 }
 
@@ -44,9 +44,9 @@ struct Queue {
     /// Traffic sent to the network and delivered to the TUN device. The queue's threads update the
     /// counters once per batch.
     totals: TrafficCounters,
-    paths: Mailbox,
+    pmtu_mailbox: PmtuMailbox,
     offenders: Mutex<Offenders>,
-    wake: [EventFd; 2],
+    wake_fds: [EventFd; 2],
 }
 
 impl Queue {
@@ -54,9 +54,9 @@ impl Queue {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self {
             totals: TrafficCounters::default(),
-            paths: Mailbox::default(),
+            pmtu_mailbox: PmtuMailbox::default(),
             offenders: Mutex::default(),
-            wake: [
+            wake_fds: [
                 EventFd::from_value_and_flags(0, flags)?,
                 EventFd::from_value_and_flags(0, flags)?,
             ],
@@ -66,21 +66,25 @@ impl Queue {
 
 /// Path MTU reports pending for a queue's send thread.
 #[derive(Debug, Default)]
-struct Mailbox {
+struct PmtuMailbox {
     /// Whether `reports` is non-empty. Lets the send thread skip the lock.
-    full: AtomicBool,
-    reports: Mutex<Vec<PathReport>>,
+    has_reports: AtomicBool,
+    reports: Mutex<Vec<PathMtuReport>>,
 }
 
 /// Selector for a queue's send (`Out`) or receive (`In`) thread.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Side {
+pub(super) enum ThreadRole {
     Out = 0,
     In = 1,
 }
 
 impl Shared {
-    pub(super) fn new(installed: Installed, senders: usize, queues: Queues) -> nix::Result<Self> {
+    pub(super) fn new(
+        installed: InstalledPlane,
+        senders: usize,
+        queues: Queues,
+    ) -> nix::Result<Self> {
         Ok(Self {
             installed: ArcSwap::from_pointee(installed),
             copies: ArcSwap::default(),
@@ -89,22 +93,22 @@ impl Shared {
             queues: (0..queues.count())
                 .map(|_| Queue::new())
                 .collect::<nix::Result<_>>()?,
-            begun: OnceLock::new(),
+            activated: OnceLock::new(),
             stop: AtomicBool::new(false),
         })
     }
 
     /// Returns the eventfd that wakes a packet thread. `queue` is a zero-based index.
-    pub(super) fn wake(&self, queue: usize, side: Side) -> &EventFd {
-        &self.queues[queue].wake[side as usize]
+    pub(super) fn wake_fd(&self, queue: usize, role: ThreadRole) -> &EventFd {
+        &self.queues[queue].wake_fds[role as usize]
     }
 
     /// Handles a wakeup of the calling packet thread. Erases the thread's stack, which may hold
     /// copies of expired keys.
     #[cold]
-    pub(super) fn handle_wake(&self, queue: usize, side: Side) {
+    pub(super) fn handle_wake(&self, queue: usize, role: ThreadRole) {
         // The read fails only if the counter is already zero.
-        let _ = self.wake(queue, side).read();
+        let _ = self.wake_fd(queue, role).read();
         runtime::memory::erase_stack();
     }
 
@@ -114,27 +118,31 @@ impl Shared {
     }
 
     /// Queues a path MTU report for every send thread. Each thread applies it with its next batch.
-    pub(super) fn report_path(&self, report: PathReport) {
-        for Queue { paths, .. } in &self.queues {
+    pub(super) fn publish_pmtu_report(&self, report: PathMtuReport) {
+        for Queue {
+            pmtu_mailbox: paths,
+            ..
+        } in &self.queues
+        {
             let mut reports = lock(&paths.reports);
             // Dropping a report is safe, because the router sends another for each oversized
             // packet.
-            if reports.len() < MOST_REPORTS {
+            if reports.len() < MAX_PENDING_PMTU_REPORTS {
                 reports.push(report);
-                paths.full.store(true, Ordering::Release);
+                paths.has_reports.store(true, Ordering::Release);
             }
         }
     }
 
     /// Takes the path MTU reports pending for the send thread of `queue`.
     #[inline]
-    pub(super) fn path_reports(&self, queue: usize) -> Vec<PathReport> {
-        let paths = &self.queues[queue].paths;
-        if !paths.full.load(Ordering::Relaxed) {
+    pub(super) fn take_pmtu_reports(&self, queue: usize) -> Vec<PathMtuReport> {
+        let mailbox = &self.queues[queue].pmtu_mailbox;
+        if !mailbox.has_reports.load(Ordering::Relaxed) {
             return Vec::new();
         }
-        let mut reports = lock(&paths.reports);
-        paths.full.store(false, Ordering::Relaxed);
+        let mut reports = lock(&mailbox.reports);
+        mailbox.has_reports.store(false, Ordering::Relaxed);
         std::mem::take(&mut *reports)
     }
 
@@ -148,7 +156,7 @@ impl Shared {
 
     /// Records the sender of a dropped packet. Called only by the receive thread of `queue`. Never
     /// blocks: while a reader holds the lock, the drop is counted but its sender is not recorded.
-    pub(super) fn remember(&self, queue: usize, offender: Offender) {
+    pub(super) fn record_offender(&self, queue: usize, offender: Offender) {
         if let Ok(mut offenders) = self.queues[queue].offenders.try_lock() {
             offenders.add(offender);
         }
@@ -163,31 +171,31 @@ impl Shared {
         all
     }
 
-    pub(super) fn begin(&self) {
-        self.begun.get_or_init(|| ());
+    pub(super) fn activate(&self) {
+        self.activated.get_or_init(|| ());
     }
 
     /// Blocks until the data path is activated or stopped.
-    pub(super) fn wait_for_beginning(&self) {
-        self.begun.wait();
+    pub(super) fn wait_until_active(&self) {
+        self.activated.wait();
     }
 
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
-        self.begin();
+        self.activate();
         self.wake_all();
     }
 
     /// Wakes every packet thread.
     pub(super) fn wake_all(&self) {
-        for wake in self.queues.iter().flat_map(|queue| &queue.wake) {
+        for wake in self.queues.iter().flat_map(|queue| &queue.wake_fds) {
             // The write fails only if the eventfd counter is full, in which case a wakeup is
             // already pending.
             let _ = wake.write(1);
         }
     }
 
-    pub(super) fn stopping(&self) -> bool {
+    pub(super) fn is_stopping(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 }

@@ -12,14 +12,14 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::config::{Config, StartError};
-use super::steering::Source;
+use super::steering::RxSocket;
 use super::{steering, sys};
-use crate::firewall::diversion_mark;
+use crate::firewall::fast_path_mark;
 
 /// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
 /// sleeps.
-const RECEIVE_BUFFER: usize = 8 << 20;
-const SEND_BUFFER: usize = 4 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
+const SEND_BUFFER_SIZE: usize = 4 << 20;
 
 /// All sockets of a queue.
 pub(super) struct Sockets {
@@ -29,11 +29,11 @@ pub(super) struct Sockets {
     raw: [Option<Socket>; 2],
     /// Packet socket for raw ESP over IPv4 that bypasses the IP stack. Receives nothing until
     /// [`Self::enable_fast_path`].
-    diverted: Option<Socket>,
+    fast_path: Option<Socket>,
     mark: u32,
 }
 
-fn index(family: Family) -> usize {
+fn family_index(family: Family) -> usize {
     match family {
         Family::V4 => 0,
         Family::V6 => 1,
@@ -43,68 +43,68 @@ fn index(family: Family) -> usize {
 /// Kind of socket. The discriminants are exchanged between versions during a handover and must not
 /// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum SocketKind {
     UdpV4 = 2,
     UdpV6 = 3,
     RawV4 = 4,
     RawV6 = 5,
-    Diverted = 6,
+    FastPath = 6,
 }
 
-impl Purpose {
+impl SocketKind {
     pub(super) const ALL: [Self; 5] = [
         Self::UdpV4,
         Self::UdpV6,
         Self::RawV4,
         Self::RawV6,
-        Self::Diverted,
+        Self::FastPath,
     ];
 }
 
 impl Sockets {
-    pub(super) fn none(mark: u32) -> Self {
+    pub(super) fn empty(mark: u32) -> Self {
         Self {
             udp: [Vec::new(), Vec::new()],
             raw: [None, None],
-            diverted: None,
+            fast_path: None,
             mark,
         }
     }
 
     /// Returns the sockets of one kind, in the order that [`Self::adopt`] expects.
-    pub(super) fn of(&self, purpose: Purpose) -> &[Socket] {
-        match purpose {
-            Purpose::UdpV4 => &self.udp[index(Family::V4)],
-            Purpose::UdpV6 => &self.udp[index(Family::V6)],
-            Purpose::RawV4 => self.raw[index(Family::V4)].as_slice(),
-            Purpose::RawV6 => self.raw[index(Family::V6)].as_slice(),
-            Purpose::Diverted => self.diverted.as_slice(),
+    pub(super) fn by_kind(&self, kind: SocketKind) -> &[Socket] {
+        match kind {
+            SocketKind::UdpV4 => &self.udp[family_index(Family::V4)],
+            SocketKind::UdpV6 => &self.udp[family_index(Family::V6)],
+            SocketKind::RawV4 => self.raw[family_index(Family::V4)].as_slice(),
+            SocketKind::RawV6 => self.raw[family_index(Family::V6)].as_slice(),
+            SocketKind::FastPath => self.fast_path.as_slice(),
         }
     }
 
     /// Adds a socket inherited from another process.
-    pub(super) fn adopt(&mut self, purpose: Purpose, socket: Socket) {
-        match purpose {
-            Purpose::UdpV4 => self.udp[index(Family::V4)].push(socket),
-            Purpose::UdpV6 => self.udp[index(Family::V6)].push(socket),
-            Purpose::RawV4 => self.raw[index(Family::V4)] = Some(socket),
-            Purpose::RawV6 => self.raw[index(Family::V6)] = Some(socket),
-            Purpose::Diverted => self.diverted = Some(socket),
+    pub(super) fn adopt(&mut self, kind: SocketKind, socket: Socket) {
+        match kind {
+            SocketKind::UdpV4 => self.udp[family_index(Family::V4)].push(socket),
+            SocketKind::UdpV6 => self.udp[family_index(Family::V6)].push(socket),
+            SocketKind::RawV4 => self.raw[family_index(Family::V4)] = Some(socket),
+            SocketKind::RawV6 => self.raw[family_index(Family::V6)] = Some(socket),
+            SocketKind::FastPath => self.fast_path = Some(socket),
         }
     }
 
     /// Opens the configured sockets for one queue. Skips the IPv6 sockets if the host has no IPv6.
     pub(super) fn open(config: &Config) -> Result<Self, StartError> {
-        let mut sockets = Self::none(config.mark);
+        let mut sockets = Self::empty(config.mark);
         for family in [Family::V4, Family::V6] {
             let optional = family == Family::V6;
             if config.udp {
                 let ports = std::iter::once(config.udp_port)
                     .chain(std::iter::repeat_n(0, config.extra_source_ports.into()));
                 for port in ports {
-                    match udp(config, family, port) {
-                        Ok(socket) => sockets.udp[index(family)].push(socket),
-                        Err(error) if optional && is_absent(&error) => break,
+                    match open_udp(config, family, port) {
+                        Ok(socket) => sockets.udp[family_index(family)].push(socket),
+                        Err(error) if optional && is_family_unavailable(&error) => break,
                         Err(source) => {
                             return Err(StartError::Socket {
                                 what: "UDP port 4500",
@@ -115,9 +115,9 @@ impl Sockets {
                 }
             }
             if config.raw {
-                match raw(config, family) {
-                    Ok(socket) => sockets.raw[index(family)] = Some(socket),
-                    Err(error) if optional && is_absent(&error) => {}
+                match open_raw(config, family) {
+                    Ok(socket) => sockets.raw[family_index(family)] = Some(socket),
+                    Err(error) if optional && is_family_unavailable(&error) => {}
                     // Continue without raw ESP if `CAP_NET_RAW` is missing. UDP-encapsulated ESP
                     // does not need the capability.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
@@ -130,19 +130,19 @@ impl Sockets {
                 }
             }
         }
-        if sockets.raw[index(Family::V4)].is_some() {
-            sockets.diverted = diverted(config).ok();
+        if sockets.raw[family_index(Family::V4)].is_some() {
+            sockets.fast_path = open_fast_path(config).ok();
         }
         if sockets.udp.iter().all(Vec::is_empty) && sockets.raw.iter().all(Option::is_none) {
-            return Err(StartError::NoCarrier);
+            return Err(StartError::NoEspSocket);
         }
         Ok(sockets)
     }
 
     /// Returns the number of UDP source ports that flows are spread over.
-    pub(super) fn spreads(&self) -> u32 {
-        let most = self.udp.iter().map(Vec::len).max().unwrap_or(0);
-        u32::try_from(most).unwrap_or(u32::MAX)
+    pub(super) fn source_port_count(&self) -> u32 {
+        let count = self.udp.iter().map(Vec::len).max().unwrap_or(0);
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     /// Returns the socket to send a burst on. Falls back to the family's first UDP socket if
@@ -151,13 +151,13 @@ impl Sockets {
         &self,
         family: Family,
         encapsulation: Encapsulation,
-        spread: u32,
+        port_index: u32,
     ) -> Option<&Socket> {
         match encapsulation {
-            Encapsulation::Raw => self.raw[index(family)].as_ref(),
+            Encapsulation::Raw => self.raw[family_index(family)].as_ref(),
             Encapsulation::Udp => {
-                let sockets = &self.udp[index(family)];
-                usize::try_from(spread)
+                let sockets = &self.udp[family_index(family)];
+                usize::try_from(port_index)
                     .ok()
                     .and_then(|at| sockets.get(at))
                     .or(sockets.first())
@@ -166,7 +166,7 @@ impl Sockets {
     }
 
     /// Returns whether a socket is open for `encapsulation`.
-    pub(super) fn carries(&self, encapsulation: Encapsulation) -> bool {
+    pub(super) fn supports(&self, encapsulation: Encapsulation) -> bool {
         match encapsulation {
             Encapsulation::Udp => self.udp.iter().any(|sockets| !sockets.is_empty()),
             Encapsulation::Raw => self.raw.iter().any(Option::is_some),
@@ -181,7 +181,7 @@ impl Sockets {
         remote: SocketAddr,
         message: &[u8],
     ) -> io::Result<()> {
-        let socket = self.udp[index(Family::of(remote.ip()))]
+        let socket = self.udp[family_index(Family::from_address(remote.ip()))]
             .first()
             .ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))?;
         sys::send_ike(socket.as_raw_fd(), local, remote, message)
@@ -192,55 +192,55 @@ impl Sockets {
     pub(super) fn steer(&self, queue: usize, queues: Queues, sender_id_bits: u8) -> io::Result<()> {
         let share = (queue, queues, sender_id_bits);
         self.receivers()
-            .try_for_each(|source| steering::steer(&source, diversion_mark(self.mark), share))
+            .try_for_each(|source| steering::steer(&source, fast_path_mark(self.mark), share))
     }
 
     /// Starts receiving packets that carry the fast path mark.
-    pub(super) fn take_diverted(&self) -> io::Result<()> {
-        let socket = self.diverted.as_ref();
+    pub(super) fn enable_fast_path(&self) -> io::Result<()> {
+        let socket = self.fast_path.as_ref();
         let socket = socket.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))?;
-        sys::receive_ipv4_frames(socket.as_raw_fd())
+        sys::bind_ipv4_packet_socket(socket.as_raw_fd())
     }
 
     /// Returns all receiving sockets.
-    pub(super) fn receivers(&self) -> impl Iterator<Item = Source<'_>> {
-        let source = |socket, family, encapsulation, is_diverted| Source {
+    pub(super) fn receivers(&self) -> impl Iterator<Item = RxSocket<'_>> {
+        let source = |socket, family, encapsulation, is_fast_path| RxSocket {
             socket,
             family,
             encapsulation,
-            is_diverted,
+            is_fast_path,
         };
         let families = [Family::V4, Family::V6].into_iter();
         let all = families.flat_map(move |family| {
-            let udp = self.udp[index(family)].first();
-            let raw = self.raw[index(family)].as_ref();
+            let udp = self.udp[family_index(family)].first();
+            let raw = self.raw[family_index(family)].as_ref();
             let udp = udp.map(|socket| source(socket, family, Encapsulation::Udp, false));
             let raw = raw.map(|socket| source(socket, family, Encapsulation::Raw, false));
             udp.into_iter().chain(raw)
         });
-        let diverted = self.diverted.iter();
-        let diverted =
-            diverted.map(move |socket| source(socket, Family::V4, Encapsulation::Raw, true));
-        all.chain(diverted)
+        let fast_path = self.fast_path.iter();
+        let fast_path =
+            fast_path.map(move |socket| source(socket, Family::V4, Encapsulation::Raw, true));
+        all.chain(fast_path)
     }
 
     /// Returns the path MTU to `destination` that the kernel learned from ICMP.
     pub(super) fn path_mtu(&self, destination: IpAddr) -> io::Result<u16> {
-        let socket = Socket::new(domain(Family::of(destination)), Type::DGRAM, None)?;
-        mark(&socket, self.mark)?;
+        let socket = Socket::new(domain(Family::from_address(destination)), Type::DGRAM, None)?;
+        set_mark(&socket, self.mark)?;
         socket.connect(&SocketAddr::new(destination, 4500).into())?;
         sys::path_mtu(socket.as_raw_fd(), destination.is_ipv6())
     }
 }
 
-fn is_absent(error: &io::Error) -> bool {
+fn is_family_unavailable(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL | libc::EPROTONOSUPPORT)
     )
 }
 
-fn mark(socket: &Socket, mark: u32) -> io::Result<()> {
+fn set_mark(socket: &Socket, mark: u32) -> io::Result<()> {
     if mark == 0 {
         Ok(())
     } else {
@@ -248,10 +248,10 @@ fn mark(socket: &Socket, mark: u32) -> io::Result<()> {
     }
 }
 
-fn udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
+fn open_udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
     let domain = domain(family);
     let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
-    prepare(&socket, config, family)?;
+    set_common_options(&socket, config, family)?;
     let address: IpAddr = match family {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
         Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
@@ -272,21 +272,21 @@ fn udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn raw(config: &Config, family: Family) -> io::Result<Socket> {
+fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
     let socket = Socket::new(
         domain(family),
         Type::RAW,
         Some(Protocol::from(i32::from(protocol::ESP))),
     )?;
-    prepare(&socket, config, family)?;
+    set_common_options(&socket, config, family)?;
     Ok(socket)
 }
 
 /// Opens the packet socket for ESP packets that the fast path's ingress rule has marked.
-fn diverted(config: &Config) -> io::Result<Socket> {
+fn open_fast_path(config: &Config) -> io::Result<Socket> {
     // A packet socket with protocol 0 receives nothing until it is bound to a protocol.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-    socket.attach_filter(&steering::marked(diversion_mark(config.mark)))?;
+    socket.attach_filter(&steering::mark_filter(fast_path_mark(config.mark)))?;
     set_receive_buffer(&socket)?;
     Ok(socket)
 }
@@ -294,13 +294,13 @@ fn diverted(config: &Config) -> io::Result<Socket> {
 /// Sets the receive buffer size. Exceeding the system limit requires `CAP_NET_ADMIN`, which members
 /// have. Without it, the size is capped at the limit.
 fn set_receive_buffer(socket: &Socket) -> io::Result<()> {
-    setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
-        .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER))
+    setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+        .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE))
 }
 
 pub(super) fn set_send_buffer(socket: &Socket) -> io::Result<()> {
-    setsockopt(socket, sockopt::SndBufForce, &SEND_BUFFER)
-        .or_else(|_| socket.set_send_buffer_size(SEND_BUFFER))
+    setsockopt(socket, sockopt::SndBufForce, &SEND_BUFFER_SIZE)
+        .or_else(|_| socket.set_send_buffer_size(SEND_BUFFER_SIZE))
 }
 
 fn domain(family: Family) -> Domain {
@@ -310,8 +310,8 @@ fn domain(family: Family) -> Domain {
     }
 }
 
-fn prepare(socket: &Socket, config: &Config, family: Family) -> io::Result<()> {
-    mark(socket, config.mark)?;
+fn set_common_options(socket: &Socket, config: &Config, family: Family) -> io::Result<()> {
+    set_mark(socket, config.mark)?;
     set_receive_buffer(socket)?;
     set_send_buffer(socket)?;
     let (level, options, transparent) = match family {

@@ -17,65 +17,73 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
 use super::filter::{
-    EQUAL, Instruction, LOAD_32_BITS, LOAD_32_BITS_BEHIND, SKIP_IPV4_HEADER, program,
+    EQUAL, Instruction, LOAD_32_BITS, LOAD_32_BITS_INDEXED, LOAD_IPV4_HEADER_LEN, build_filter,
 };
 
 /// A receiving socket and the kind of packets that it delivers.
 #[derive(Clone, Copy)]
-pub(super) struct Source<'a> {
+pub(super) struct RxSocket<'a> {
     pub(super) socket: &'a Socket,
     pub(super) family: Family,
     pub(super) encapsulation: Encapsulation,
     /// Whether this is the fast path socket, whose packets bypass the IP stack.
-    pub(super) is_diverted: bool,
+    pub(super) is_fast_path: bool,
 }
 
 /// Offset of the IV in an ESP packet, after the SPI and the sequence number (RFC 4303 §2).
-const IV: u32 = 8;
-const UDP_HEADER: u32 = 8;
+const IV_OFFSET: u32 = 8;
+const UDP_HEADER_LEN: u32 = 8;
 /// BPF ancillary data offset of the packet mark.
-const MARK: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
+const MARK_OFFSET: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
 
 /// Attaches filters so that a socket receives only the packets of its queue. All sockets of the
 /// port must already be bound, in queue order.
 pub(super) fn steer(
-    source: &Source<'_>,
-    diversion_mark: u32,
+    source: &RxSocket<'_>,
+    fast_path_mark: u32,
     (queue, queues, sender_id_bits): (usize, Queues, u8),
 ) -> io::Result<()> {
-    let Source {
+    let RxSocket {
         socket,
         family,
         encapsulation,
-        is_diverted,
+        is_fast_path,
     } = *source;
-    let choice = choice(queues, sender_id_bits);
+    let to_queue = queue_index_instructions(queues, sender_id_bits);
     // If a packet is too short for the load, the reuseport program selects the first queue and the
     // socket filters drop the packet. No ESP or IKE packet is that short.
-    let mut share = match (encapsulation, family) {
-        (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER + IV, 0)],
+    let mut instructions = match (encapsulation, family) {
+        (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER_LEN + IV_OFFSET, 0)],
         // IPv4 sockets see the IP header.
         (Encapsulation::Raw, Family::V4) => {
-            vec![(SKIP_IPV4_HEADER, 0, 0), (LOAD_32_BITS_BEHIND, IV, 0)]
+            vec![
+                (LOAD_IPV4_HEADER_LEN, 0, 0),
+                (LOAD_32_BITS_INDEXED, IV_OFFSET, 0),
+            ]
         }
-        (Encapsulation::Raw, Family::V6) => vec![(LOAD_32_BITS, IV, 0)],
+        (Encapsulation::Raw, Family::V6) => vec![(LOAD_32_BITS, IV_OFFSET, 0)],
     };
-    share.extend(choice);
-    share.push((EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
-    if is_diverted {
+    instructions.extend(to_queue);
+    instructions.push((EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
+    if is_fast_path {
         // Unmarked packets jump to the final drop instruction. The program is short, so the offset
         // fits in a `u8`.
-        let is_marked = (EQUAL, diversion_mark, (share.len() + 1) as u8);
-        share.splice(..0, [(LOAD_32_BITS, MARK, 0), is_marked]);
+        let is_marked = (EQUAL, fast_path_mark, (instructions.len() + 1) as u8);
+        instructions.splice(..0, [(LOAD_32_BITS, MARK_OFFSET, 0), is_marked]);
     }
-    socket.attach_filter(&program(&share))?;
+    socket.attach_filter(&build_filter(&instructions))?;
     if encapsulation == Encapsulation::Udp {
-        let answer = (libc::BPF_RET | libc::BPF_A, 0, 0);
-        let select = [(LOAD_32_BITS, IV, 0), choice[0], choice[1], answer];
-        let mut select = select.map(|(code, operand, otherwise)| sock_filter {
+        let return_queue = (libc::BPF_RET | libc::BPF_A, 0, 0);
+        let select = [
+            (LOAD_32_BITS, IV_OFFSET, 0),
+            to_queue[0],
+            to_queue[1],
+            return_queue,
+        ];
+        let mut select = select.map(|(code, operand, jump_if_false)| sock_filter {
             code: code as u16,
             jt: 0,
-            jf: otherwise,
+            jf: jump_if_false,
             k: operand,
         });
         let program = libc::sock_fprog {
@@ -88,13 +96,13 @@ pub(super) fn steer(
 }
 
 /// Returns a filter that accepts only packets with `mark`.
-pub(super) fn marked(mark: u32) -> Vec<SockFilter> {
-    program(&[(LOAD_32_BITS, MARK, 0), (EQUAL, mark, 1)])
+pub(super) fn mark_filter(mark: u32) -> Vec<SockFilter> {
+    build_filter(&[(LOAD_32_BITS, MARK_OFFSET, 0), (EQUAL, mark, 1)])
 }
 
 /// Returns the instructions that map the first four bytes of the IV to a queue index. Must match
 /// [`Queues::of`].
-fn choice(queues: Queues, sender_id_bits: u8) -> [Instruction; 2] {
+fn queue_index_instructions(queues: Queues, sender_id_bits: u8) -> [Instruction; 2] {
     let unused = 32_u32.saturating_sub(sender_id_bits.into());
     let mask = u32::from(queues.count()) - 1;
     [

@@ -9,31 +9,31 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::virtio;
-use gm_core::sad::{Carrier, Route, Sent};
+use gm_core::sad::{PacketSink, Route, SendOutcome};
 
-use super::next_hop_cache::Shortcuts;
+use super::next_hop_cache::NextHopCache;
 use super::shared::Shared;
 use super::sockets::Sockets;
-use super::sys::{self, Marks};
+use super::sys::{self, SendOptions};
 
 /// Hop limit of unicast copies of multicast packets. The inner hop limit, often 1, scopes multicast
 /// routing and may be too low for a copy to reach its receiver.
 const COPY_HOP_LIMIT: u8 = 64;
 
-pub(super) struct Wire<'a> {
+pub(super) struct Transmitter<'a> {
     shared: &'a Shared,
     sockets: &'a Sockets,
     tun: &'a OwnedFd,
     udp_port: u16,
     multicast_interface: u32,
     /// Whether UDP GSO is used. Cleared if the egress device does not support it.
-    segmentation: Cell<bool>,
-    shortcuts: RefCell<Shortcuts>,
+    gso_enabled: Cell<bool>,
+    next_hops: RefCell<NextHopCache>,
     /// IPv4 sockets that currently send without the DF bit.
-    cut: RefCell<Vec<RawFd>>,
+    sockets_without_df: RefCell<Vec<RawFd>>,
 }
 
-impl<'a> Wire<'a> {
+impl<'a> Transmitter<'a> {
     pub(super) fn new(
         shared: &'a Shared,
         sockets: &'a Sockets,
@@ -47,24 +47,24 @@ impl<'a> Wire<'a> {
             tun,
             udp_port,
             multicast_interface,
-            segmentation: Cell::new(true),
-            shortcuts: RefCell::default(),
-            cut: RefCell::default(),
+            gso_enabled: Cell::new(true),
+            next_hops: RefCell::default(),
+            sockets_without_df: RefCell::default(),
         }
     }
 
-    fn try_send(&self, route: &Route, burst: &[u8], segment: usize) -> io::Result<()> {
+    fn try_send(&self, route: &Route, burst: &[u8], segment_size: usize) -> io::Result<()> {
         let socket = self
             .sockets
-            .sender(route.family, route.encapsulation, route.spread)
+            .sender(route.family, route.encapsulation, route.source_port_index)
             .ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))?
             .as_raw_fd();
         let multicast = route.destination.is_multicast();
-        let marks = Marks {
+        let options = SendOptions {
             source: route.source,
             traffic_class: route.traffic_class,
             hop_limit: route.hop_limit,
-            segment: None,
+            segment_size: None,
             interface: if multicast {
                 self.multicast_interface
             } else {
@@ -77,35 +77,36 @@ impl<'a> Wire<'a> {
         };
         let to = SocketAddr::new(route.destination, port);
         if route.family == Family::V4 {
-            self.forbid_cutting(socket, route.dont_fragment)?;
+            self.set_dont_fragment(socket, route.dont_fragment)?;
         }
-        if route.in_fragments {
-            return self.send_in_fragments(socket, to, &marks, burst);
+        if route.fragment_outer {
+            return self.send_in_fragments(socket, to, &options, burst);
         }
         if route.encapsulation == Encapsulation::Raw {
-            let through_stack = |rest: &[u8]| sys::send_each(socket, to, &marks, rest, segment);
-            let mut shortcuts = self.shortcuts.borrow_mut();
-            return shortcuts.send(route, burst, segment, through_stack);
+            let through_stack =
+                |rest: &[u8]| sys::send_each(socket, to, &options, rest, segment_size);
+            let mut next_hops = self.next_hops.borrow_mut();
+            return next_hops.send(route, burst, segment_size, through_stack);
         }
-        if burst.len() <= segment {
-            return sys::send(socket, to, &marks, burst);
+        if burst.len() <= segment_size {
+            return sys::send(socket, to, &options, burst);
         }
         // Do not use GSO for multicast. A GSO batch crosses network namespaces unsegmented, and
         // Linux multicast forwarding silently drops it if its total length exceeds the next link's
         // MTU.
-        if multicast || !self.segmentation.get() {
-            return sys::send_each(socket, to, &marks, burst, segment);
+        if multicast || !self.gso_enabled.get() {
+            return sys::send_each(socket, to, &options, burst, segment_size);
         }
-        let in_segments = Marks {
-            segment: u16::try_from(segment).ok(),
-            ..marks
+        let gso_options = SendOptions {
+            segment_size: u16::try_from(segment_size).ok(),
+            ..options
         };
-        match sys::send(socket, to, &in_segments, burst) {
+        match sys::send(socket, to, &gso_options, burst) {
             // Disable GSO: the egress device lacks checksum offload, or the kernel lacks
             // `UDP_SEGMENT`.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::EOPNOTSUPP)) => {
-                self.segmentation.set(false);
-                sys::send_each(socket, to, &marks, burst, segment)
+                self.gso_enabled.set(false);
+                sys::send_each(socket, to, &options, burst, segment_size)
             }
             sent => sent,
         }
@@ -113,17 +114,21 @@ impl<'a> Wire<'a> {
 
     /// Sets whether `socket` sends IPv4 packets with the DF bit. The option rarely changes, because
     /// all packets of a flow have the same DF value.
-    fn forbid_cutting(&self, socket: RawFd, forbid: bool) -> io::Result<()> {
-        let mut cut = self.cut.borrow_mut();
-        let discover = |how| sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, how);
-        match (cut.iter().position(|known| *known == socket), forbid) {
+    fn set_dont_fragment(&self, socket: RawFd, dont_fragment: bool) -> io::Result<()> {
+        let mut without_df = self.sockets_without_df.borrow_mut();
+        let set_pmtu_mode =
+            |mode| sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
+        match (
+            without_df.iter().position(|known| *known == socket),
+            dont_fragment,
+        ) {
             (None, false) => {
-                discover(libc::IP_PMTUDISC_DONT)?;
-                cut.push(socket);
+                set_pmtu_mode(libc::IP_PMTUDISC_DONT)?;
+                without_df.push(socket);
             }
-            (Some(at), true) => {
-                discover(libc::IP_PMTUDISC_DO)?;
-                cut.swap_remove(at);
+            (Some(index), true) => {
+                set_pmtu_mode(libc::IP_PMTUDISC_DO)?;
+                without_df.swap_remove(index);
             }
             _ => {}
         }
@@ -136,35 +141,41 @@ impl<'a> Wire<'a> {
         &self,
         socket: RawFd,
         to: SocketAddr,
-        marks: &Marks,
+        options: &SendOptions,
         packet: &[u8],
     ) -> io::Result<()> {
-        let discover =
-            |how| sys::set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, how);
-        discover(libc::IPV6_PMTUDISC_WANT)?;
-        let sent = sys::send(socket, to, marks, packet);
-        discover(libc::IPV6_PMTUDISC_DO)?;
+        let set_pmtu_mode =
+            |mode| sys::set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, mode);
+        set_pmtu_mode(libc::IPV6_PMTUDISC_WANT)?;
+        let sent = sys::send(socket, to, options, packet);
+        set_pmtu_mode(libc::IPV6_PMTUDISC_DO)?;
         sent
     }
 }
 
-impl Wire<'_> {
+impl Transmitter<'_> {
     /// Sends a burst to one destination.
-    fn carry(&self, route: &Route, burst: &[u8], segment: usize) -> Sent {
-        match self.try_send(route, burst, segment) {
-            Ok(()) => Sent::Yes,
-            Err(error) if says_too_big(&error, burst.len() > segment) => self
+    fn send_burst(&self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
+        match self.try_send(route, burst, segment_size) {
+            Ok(()) => SendOutcome::Sent,
+            Err(error) if is_too_big(&error, burst.len() > segment_size) => self
                 .sockets
                 .path_mtu(route.destination)
-                .map_or(Sent::Refused, Sent::TooBig),
-            Err(_) => Sent::Refused,
+                .map_or(SendOutcome::Failed, SendOutcome::TooBig),
+            Err(_) => SendOutcome::Failed,
         }
     }
 
     /// Sends a unicast copy of a multicast burst to each receiver of the same IP version. Reusing
     /// the ciphertext is safe, because the copies are identical and each receiver accepts only one.
-    fn carry_copies(&self, route: &Route, burst: &[u8], segment: usize, to: &[IpAddr]) -> Sent {
-        let mut outcome = Sent::Yes;
+    fn send_copies(
+        &self,
+        route: &Route,
+        burst: &[u8],
+        segment_size: usize,
+        to: &[IpAddr],
+    ) -> SendOutcome {
+        let mut outcome = SendOutcome::Sent;
         for destination in to {
             if destination.is_ipv4() != route.destination.is_ipv4() || *destination == route.source
             {
@@ -175,7 +186,7 @@ impl Wire<'_> {
                 hop_limit: COPY_HOP_LIMIT,
                 ..*route
             };
-            outcome = worse(outcome, self.carry(&copy, burst, segment));
+            outcome = worst_outcome(outcome, self.send_burst(&copy, burst, segment_size));
         }
         outcome
     }
@@ -183,38 +194,40 @@ impl Wire<'_> {
 
 /// Combines the outcomes of two sends. `TooBig` with the smaller MTU takes precedence, followed by
 /// any other failure.
-fn worse(one: Sent, other: Sent) -> Sent {
+fn worst_outcome(one: SendOutcome, other: SendOutcome) -> SendOutcome {
     match (one, other) {
-        (Sent::TooBig(one), Sent::TooBig(other)) => Sent::TooBig(one.min(other)),
-        (Sent::TooBig(mtu), _) | (_, Sent::TooBig(mtu)) => Sent::TooBig(mtu),
-        (Sent::Refused, _) | (_, Sent::Refused) => Sent::Refused,
-        (Sent::Yes, Sent::Yes) => Sent::Yes,
+        (SendOutcome::TooBig(one), SendOutcome::TooBig(other)) => {
+            SendOutcome::TooBig(one.min(other))
+        }
+        (SendOutcome::TooBig(mtu), _) | (_, SendOutcome::TooBig(mtu)) => SendOutcome::TooBig(mtu),
+        (SendOutcome::Failed, _) | (_, SendOutcome::Failed) => SendOutcome::Failed,
+        (SendOutcome::Sent, SendOutcome::Sent) => SendOutcome::Sent,
     }
 }
 
-impl Carrier for Wire<'_> {
-    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> Sent {
+impl PacketSink for Transmitter<'_> {
+    fn send(&mut self, route: &Route, burst: &[u8], segment_size: usize) -> SendOutcome {
         if route.destination.is_multicast() {
             let copies = self.shared.copies.load();
             if let Some(receivers) = copies.receivers(route.group_id) {
-                return self.carry_copies(route, burst, segment, receivers);
+                return self.send_copies(route, burst, segment_size, receivers);
             }
         }
-        self.carry(route, burst, segment)
+        self.send_burst(route, burst, segment_size)
     }
 
     fn reply(&mut self, packet: &[u8]) {
         // Ignore failure: the next oversized packet triggers another ICMP error.
         let _ = nix::sys::uio::writev(
             self.tun,
-            &[IoSlice::new(&[0; virtio::LENGTH]), IoSlice::new(packet)],
+            &[IoSlice::new(&[0; virtio::HEADER_LEN]), IoSlice::new(packet)],
         );
     }
 }
 
 /// Returns whether `error` means that the path MTU was exceeded. Kernels before 6.14 return
 /// `EINVAL` for a GSO batch with oversized segments.
-fn says_too_big(error: &io::Error, burst: bool) -> bool {
+fn is_too_big(error: &io::Error, burst: bool) -> bool {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => true,
         Some(libc::EINVAL) => burst,

@@ -12,67 +12,71 @@ use crate::netfilter::{connect, send};
 use crate::netlink::receive;
 
 /// Object attributes and the counter object type, from `linux/netfilter/nf_tables.h`.
-const TABLE: u16 = 1;
-const NAME: u16 = 2;
-const KIND: u16 = 3;
-const DATA: u16 = 4;
-const COUNTER: u32 = 1;
+const NFTA_OBJ_TABLE: u16 = 1;
+const NFTA_OBJ_NAME: u16 = 2;
+const NFTA_OBJ_TYPE: u16 = 3;
+const NFTA_OBJ_DATA: u16 = 4;
+const NFT_OBJECT_COUNTER: u32 = 1;
 /// Counter attribute that holds the packet count.
-const PACKETS: u16 = 2;
+const NFTA_COUNTER_PACKETS: u16 = 2;
 
 /// Returns the packet counts by counter name, or an empty map if `table` does not exist.
 pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
     let socket = connect()?;
-    let question = NfTablesMessage::GetObject(vec![
-        DefaultNla::new(TABLE, [table.as_bytes(), &[0]].concat()),
-        DefaultNla::new(KIND, COUNTER.to_be_bytes().to_vec()),
+    let request = NfTablesMessage::GetObject(vec![
+        DefaultNla::new(NFTA_OBJ_TABLE, [table.as_bytes(), &[0]].concat()),
+        DefaultNla::new(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER.to_be_bytes().to_vec()),
     ]);
-    send(&socket, NetfilterProtoFamily::Inet, question, NLM_F_DUMP)?;
+    send(&socket, NetfilterProtoFamily::Inet, request, NLM_F_DUMP)?;
     let mut counters = BTreeMap::new();
-    let answer = receive(&socket, |message: NetfilterMessage| {
-        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewObject(parts)) = message.inner {
-            counters.extend(counter(&parts, table));
+    let result = receive(&socket, |message: NetfilterMessage| {
+        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewObject(attributes)) =
+            message.inner
+        {
+            counters.extend(parse_counter(&attributes, table));
         }
     });
-    match answer {
+    match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(counters),
     }
 }
 
 /// Parses a counter's name and packet count. Returns `None` if the counter is not in `table`.
-fn counter(parts: &[DefaultNla], table: &str) -> Option<(String, u64)> {
-    let part = |kind| {
-        let part = parts.iter().find(|part| part.kind() & 0x3fff == kind)?;
-        let mut value = vec![0; part.value_len()];
-        part.emit_value(&mut value);
+fn parse_counter(attributes: &[DefaultNla], table: &str) -> Option<(String, u64)> {
+    let attribute = |kind| {
+        let attribute = attributes
+            .iter()
+            .find(|attribute| attribute.kind() & 0x3fff == kind)?;
+        let mut value = vec![0; attribute.value_len()];
+        attribute.emit_value(&mut value);
         Some(value)
     };
     let text = |kind| {
-        let octets = part(kind)?;
-        let text = octets.strip_suffix(&[0]).unwrap_or(&octets);
+        let bytes = attribute(kind)?;
+        let text = bytes.strip_suffix(&[0]).unwrap_or(&bytes);
         String::from_utf8(text.to_vec()).ok()
     };
-    if text(TABLE)? != table {
+    if text(NFTA_OBJ_TABLE)? != table {
         return None;
     }
-    let data = part(DATA)?;
-    let mut figures = NlasIterator::new(&data).map_while(Result::ok);
-    let packets = figures.find(|figure| figure.kind() == PACKETS)?;
+    let data = attribute(NFTA_OBJ_DATA)?;
+    let mut fields = NlasIterator::new(&data).map_while(Result::ok);
+    let packets = fields.find(|field| field.kind() == NFTA_COUNTER_PACKETS)?;
     let packets = u64::from_be_bytes(packets.value().try_into().ok()?);
-    Some((text(NAME)?, packets))
+    Some((text(NFTA_OBJ_NAME)?, packets))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::firewall::nft;
-    use crate::test_netns::{in_own_network, ip};
+    use crate::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]
-    fn counters_are_those_that_nft_lists() {
-        in_own_network(|| {
+    fn counters_match_nft_listing() {
+        in_new_netns(|| {
             ip("link set lo up");
             assert_eq!(read("t").expect("netlink query"), BTreeMap::new());
             let rules = "table inet t { counter seen { }; counter other { packets 7 bytes 8 }; \
@@ -87,7 +91,7 @@ mod tests {
             let listing = nft(&["list", "table", "inet", "t"], "")
                 .expect("nft")
                 .stdout;
-            let listed = crate::firewall::Inspection::parse(&String::from_utf8_lossy(&listing));
+            let listed = crate::firewall::TableSnapshot::parse(&String::from_utf8_lossy(&listing));
             let counted = read("t").expect("netlink query");
             assert_eq!(counted, listed.counters);
             assert_eq!((counted["seen"], counted["other"]), (3, 7));

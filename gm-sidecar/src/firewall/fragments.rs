@@ -6,21 +6,21 @@
 
 use gm_core::member::traffic_plan::{TrafficPlan, Treatment};
 
-use super::matches::{has_ports, later_fragment, portless, selector_match};
+use super::matches::{has_ports, non_initial_fragment_match, selector_match, without_ports};
 
 /// Name of the prerouting base chain that detects fragments.
-pub(super) const HOOKED: &str = "fragments";
+pub(super) const BASE_CHAIN: &str = "fragments";
 /// Name of the chain that matches fragments against the access list.
 pub(super) const CHAIN: &str = "fragmented";
 
 /// Returns the mark for fragments that need encryption, derived from the member's socket mark.
-pub(crate) fn mark(own: u32) -> u32 {
-    own.checked_add(1).unwrap_or(1)
+pub(crate) fn mark(own_mark: u32) -> u32 {
+    own_mark.checked_add(1).unwrap_or(1)
 }
 
 /// Returns the mark for raw ESP on the receive fast path, derived from the member's socket mark.
-pub(crate) fn diversion_mark(own: u32) -> u32 {
-    mark(mark(own))
+pub(crate) fn fast_path_mark(own_mark: u32) -> u32 {
+    mark(mark(own_mark))
 }
 
 /// Returns whether `plan` needs fragment marking, which is the case if an encrypting entry matches
@@ -31,7 +31,7 @@ pub(crate) fn are_marked(plan: &TrafficPlan) -> bool {
 }
 
 /// Returns the rules of the prerouting base chain.
-pub(super) fn hooked(device: &str) -> [String; 4] {
+pub(super) fn base_chain_rules(device: &str) -> [String; 4] {
     [
         "type filter hook prerouting priority mangle; policy accept;".to_owned(),
         format!("iifname \"{device}\" accept"),
@@ -43,20 +43,20 @@ pub(super) fn hooked(device: &str) -> [String; 4] {
 /// Returns the rules that mark fragments for encryption. First fragments are matched by port. Later
 /// fragments have no ports and are matched by address and protocol.
 pub(super) fn rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
-    let marked = format!("meta mark set {:#x} return", mark(own_mark));
+    let set_mark = format!("meta mark set {:#x} return", mark(own_mark));
     let mut rules = Vec::new();
     for entry in &plan.entries {
-        let fits = selector_match(&entry.selector);
+        let conditions = selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, Treatment::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
             // No mark is needed, because routing handles this entry without seeing ports.
-            rules.push(format!("{fits} return"));
+            rules.push(format!("{conditions} return"));
             continue;
         }
-        let later = selector_match(&portless(&entry.selector));
-        let fragment = later_fragment(entry.selector.family());
-        rules.push(format!("{fits} {marked}"));
-        rules.push(format!("{later} {fragment} {marked}"));
+        let later = selector_match(&without_ports(&entry.selector));
+        let fragment = non_initial_fragment_match(entry.selector.family());
+        rules.push(format!("{conditions} {set_mark}"));
+        rules.push(format!("{later} {fragment} {set_mark}"));
     }
     rules
 }

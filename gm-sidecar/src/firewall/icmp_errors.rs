@@ -6,19 +6,19 @@
 //! the quoted packet.
 
 use gm_core::ip::Family;
-use gm_core::ip::flow::number;
+use gm_core::ip::flow::address_to_u128;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{PlanEntry, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
 use super::matches::ROSTER_MARK;
-use super::rule_order::{Way, in_order};
+use super::rule_order::{Direction, ordered_entries};
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
 pub(super) const CHAIN: &str = "quoted";
 
 /// Match expressions for ICMP and ICMPv6 errors (RFC 792, RFC 4443 §3).
-const ERRORS: [&str; 2] = [
+const ICMP_ERROR_MATCHES: [&str; 2] = [
     "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
 ];
@@ -26,7 +26,7 @@ const ERRORS: [&str; 2] = [
 /// Bit offsets of the quoted packet's fields, from the start of the 8-byte ICMP header. If the
 /// quoted packet has IP options or extension headers, the port offsets are wrong and other bytes
 /// are compared as its ports.
-struct Places {
+struct QuotedOffsets {
     address_bits: u32,
     source: u32,
     destination: u32,
@@ -36,7 +36,7 @@ struct Places {
 }
 
 /// Field offsets for a quoted IPv4 packet (RFC 791 §3.1).
-const V4: Places = Places {
+const IPV4_OFFSETS: QuotedOffsets = QuotedOffsets {
     address_bits: 32,
     source: 160,
     destination: 192,
@@ -46,7 +46,7 @@ const V4: Places = Places {
 };
 
 /// Field offsets for a quoted IPv6 packet (RFC 8200 §3).
-const V6: Places = Places {
+const IPV6_OFFSETS: QuotedOffsets = QuotedOffsets {
     address_bits: 128,
     source: 128,
     destination: 256,
@@ -61,7 +61,7 @@ pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound().any(|(encrypted, _)| encrypted) {
         return Vec::new();
     }
-    ERRORS
+    ICMP_ERROR_MATCHES
         .map(|errors| format!("{errors} jump {CHAIN}"))
         .to_vec()
 }
@@ -72,46 +72,49 @@ pub(super) fn rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &PlanEntry)| {
         let verdict = match entry.treatment {
             Treatment::Protect { outbound: true, .. } => "counter name clear_outbound drop",
-            Treatment::Protect { .. } | Treatment::Clear => "return",
+            Treatment::Protect { .. } | Treatment::Plaintext => "return",
         };
-        format!("{} {verdict}", quotes(selector))
+        format!("{} {verdict}", quoted_packet_match(selector))
     };
-    in_order(plan, Way::Inbound).iter().map(rule).collect()
+    ordered_entries(plan, Direction::Inbound)
+        .iter()
+        .map(rule)
+        .collect()
 }
 
 /// Returns a match expression for ICMP errors whose quoted packet matches `selector`.
-fn quotes(selector: &Selector) -> String {
-    let (version, places) = match selector.family() {
-        Family::V4 => ("ipv4", V4),
-        Family::V6 => ("ipv6", V6),
+fn quoted_packet_match(selector: &Selector) -> String {
+    let (version, offsets) = match selector.family() {
+        Family::V4 => ("ipv4", IPV4_OFFSETS),
+        Family::V6 => ("ipv6", IPV6_OFFSETS),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
     // An ICMP error is addressed to the quoted packet's source, so the error has the roster mark if
     // that source is a member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
-    for (place, range) in [
-        (places.source, &selector.source),
-        (places.destination, &selector.destination),
+    for (offset, range) in [
+        (offsets.source, &selector.source),
+        (offsets.destination, &selector.destination),
     ] {
         if !range.is_any() && !between_members {
             parts.push(format!(
-                "@th,{place},{} {:#x}-{:#x}",
-                places.address_bits,
-                number(range.start()),
-                number(range.end())
+                "@th,{offset},{} {:#x}-{:#x}",
+                offsets.address_bits,
+                address_to_u128(range.start()),
+                address_to_u128(range.end())
             ));
         }
     }
     if let Some(protocol) = selector.protocol {
-        parts.push(format!("@th,{},8 {protocol}", places.protocol));
+        parts.push(format!("@th,{},8 {protocol}", offsets.protocol));
     }
-    for (place, ports) in [
-        (places.source_port, &selector.source_ports),
-        (places.destination_port, &selector.destination_ports),
+    for (offset, ports) in [
+        (offsets.source_port, &selector.source_ports),
+        (offsets.destination_port, &selector.destination_ports),
     ] {
         if *ports != ANY_PORT {
-            parts.push(format!("@th,{place},16 {}-{}", ports.start(), ports.end()));
+            parts.push(format!("@th,{offset},16 {}-{}", ports.start(), ports.end()));
         }
     }
     parts.join(" ")

@@ -11,7 +11,7 @@ use gm_core::spd::{AddressRange, Selector};
 pub(crate) const ROSTER_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.
-pub(super) fn later_fragment(family: Family) -> &'static str {
+pub(super) fn non_initial_fragment_match(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x1fff != 0",
         Family::V6 => "frag frag-off != 0",
@@ -19,7 +19,7 @@ pub(super) fn later_fragment(family: Family) -> &'static str {
 }
 
 /// Returns a copy of `selector` that matches any port.
-pub(super) fn portless(selector: &Selector) -> Selector {
+pub(super) fn without_ports(selector: &Selector) -> Selector {
     Selector {
         source_ports: ANY_PORT,
         destination_ports: ANY_PORT,
@@ -28,7 +28,7 @@ pub(super) fn portless(selector: &Selector) -> Selector {
 }
 
 /// Formats interface names as an anonymous `nft` set.
-pub(super) fn names(all: &[impl std::fmt::Display]) -> String {
+pub(super) fn interface_set(all: &[impl std::fmt::Display]) -> String {
     let all: Vec<String> = all.iter().map(|name| format!("\"{name}\"")).collect();
     format!("{{ {} }}", all.join(", "))
 }
@@ -38,7 +38,7 @@ pub(super) fn has_ports(selector: &Selector) -> bool {
 }
 
 /// Returns the `nft` header and `nfproto` keywords for `family`, such as `("ip6", "ipv6")`.
-pub(crate) fn words(family: Family) -> (&'static str, &'static str) {
+pub(crate) fn family_keywords(family: Family) -> (&'static str, &'static str) {
     match family {
         Family::V4 => ("ip", "ipv4"),
         Family::V6 => ("ip6", "ipv6"),
@@ -46,7 +46,7 @@ pub(crate) fn words(family: Family) -> (&'static str, &'static str) {
 }
 
 pub(crate) fn selector_match(selector: &Selector) -> String {
-    let (protocol, family) = words(selector.family());
+    let (protocol, family) = family_keywords(selector.family());
     let mut parts = vec![format!("meta nfproto {family}")];
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
@@ -55,7 +55,7 @@ pub(crate) fn selector_match(selector: &Selector) -> String {
         ("daddr", &selector.destination),
     ] {
         if !range.is_any() && !between_members {
-            parts.push(format!("{protocol} {field} {}", range_text(range)));
+            parts.push(format!("{protocol} {field} {}", format_range(range)));
         }
     }
     parts.extend(Some(transport_match(selector)).filter(|it| !it.is_empty()));
@@ -79,7 +79,7 @@ pub(crate) fn transport_match(selector: &Selector) -> String {
     parts.join(" ")
 }
 
-pub(super) fn range_text(range: &AddressRange) -> String {
+pub(super) fn format_range(range: &AddressRange) -> String {
     match range.networks().as_slice() {
         [network] => network.to_string(),
         _ => format!("{}-{}", range.start(), range.end()),

@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
 
-use super::fragments::diversion_mark;
-use super::matches::{range_text, words};
+use super::fragments::fast_path_mark;
+use super::matches::{family_keywords, format_range};
 
 /// Name of the chain that drops a packet after NAT and records its source.
-pub(super) const DROP: &str = "translated_drop";
+pub(super) const DROP_CHAIN: &str = "translated_drop";
 /// Name of the chain that marks NATed flows for encryption.
-const MARK: &str = "translated_mark";
+const MARK_CHAIN: &str = "translated_mark";
 
 /// Maximum number of recorded sources per IP version. Packets from further sources are dropped and
 /// counted.
@@ -27,7 +27,7 @@ const MAX_SOURCES: usize = 4096;
 /// Returns the mark for packets that need encryption after source NAT, derived from the member's
 /// socket mark.
 pub(crate) fn mark(own: u32) -> u32 {
-    diversion_mark(own).checked_add(1).unwrap_or(1)
+    fast_path_mark(own).checked_add(1).unwrap_or(1)
 }
 
 /// Declares the set of NATed sources and the map to their translated addresses. Older kernels
@@ -56,14 +56,14 @@ pub(super) fn chains(
     // Priority 98 runs before the host's own source NAT rules, which would pick an address for the
     // TUN device.
     let mut translates = vec!["type nat hook postrouting priority 98; policy accept;".to_owned()];
-    for (ip, family) in [Family::V4, Family::V6].map(words) {
+    for (ip, family) in [Family::V4, Family::V6].map(family_keywords) {
         let original = format!("ct original {ip} saddr");
         drops.push(format!(
             "meta nfproto {family} ct direction original ct status snat update @translated_{family} {{ {original} }} \
              update @translations_{family} {{ {original} : {ip} saddr }}"
         ));
         routes.push(format!(
-            "meta mark 0 {ip} saddr @translated_{family} ct direction original jump {MARK}"
+            "meta mark 0 {ip} saddr @translated_{family} ct direction original jump {MARK_CHAIN}"
         ));
         translates.push(format!(
             "meta nfproto {family} oifname \"{device}\" meta mark {mark:#x} snat {ip} to {ip} saddr map @translations_{family}"
@@ -71,11 +71,11 @@ pub(super) fn chains(
     }
     drops.push("drop".to_owned());
     routes.push(format!(
-        "meta mark 0 ct direction reply ct status dnat jump {MARK}"
+        "meta mark 0 ct direction reply ct status dnat jump {MARK_CHAIN}"
     ));
     [
-        (DROP, drops),
-        (MARK, marks(plan, mark)),
+        (DROP_CHAIN, drops),
+        (MARK_CHAIN, mark_rules(plan, mark)),
         ("translated_route", routes),
         ("translated_source", translates),
     ]
@@ -83,12 +83,12 @@ pub(super) fn chains(
 
 /// Returns rules that mark packets to protected destinations. Packets whose source already matches
 /// a policy rule are not marked and keep their address.
-fn marks(plan: &TrafficPlan, mark: u32) -> Vec<String> {
+fn mark_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for (_, selector) in plan.outbound().filter(|(protect, _)| *protect) {
-        let (ip, _) = words(selector.family());
-        let source = range_text(&selector.source);
-        let destination = format!("{ip} daddr {}", range_text(&selector.destination));
+        let (ip, _) = family_keywords(selector.family());
+        let source = format_range(&selector.source);
+        let destination = format!("{ip} daddr {}", format_range(&selector.destination));
         covered.insert(format!("{ip} saddr {source} {destination} return"));
         let set = format!("{destination} meta mark set {mark:#x} return");
         marked.insert(format!("ct direction original {set}"));

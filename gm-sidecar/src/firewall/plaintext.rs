@@ -14,48 +14,48 @@ use gm_core::offenders::{Offence, Offender, Offenders};
 
 /// Name prefix of the chains that drop plaintext packets and of the sets that record their sources.
 /// The group ID follows the prefix.
-const OF_GROUP: &str = "clear_group_";
+const GROUP_PREFIX: &str = "clear_group_";
 /// Maximum number of recorded sources per group and IP version.
-const MOST: usize = 64;
+const MAX_SOURCES: usize = 64;
 /// Time after which an idle source expires from the set. Much longer than the polling interval.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A sender of plaintext packets, parsed from an nftables set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClearSource {
+pub struct PlaintextSource {
     /// ID of the group whose policy requires the packets to be encrypted.
     pub group_id: u32,
     pub source: IpAddr,
     /// Number of packets since the source was added to the set.
     pub packets: u64,
     /// Time since the source's last packet.
-    pub silent: Duration,
+    pub idle: Duration,
 }
 
 /// Returns the name of the chain that drops a group's plaintext packets.
-pub(super) fn chain(group_id: u32) -> String {
-    format!("{OF_GROUP}{group_id}")
+pub(super) fn chain_name(group_id: u32) -> String {
+    format!("{GROUP_PREFIX}{group_id}")
 }
 
 /// Returns the IDs of the groups that require inbound traffic to be encrypted.
-fn groups(plan: &TrafficPlan) -> BTreeSet<u32> {
-    let of_group = |entry: &PlanEntry| match (entry.origin, entry.treatment) {
+fn enforcing_groups(plan: &TrafficPlan) -> BTreeSet<u32> {
+    let enforcing_group = |entry: &PlanEntry| match (entry.origin, entry.treatment) {
         (Origin::Group(group_id), Treatment::Protect { inbound: true, .. }) => Some(group_id),
         _ => None,
     };
-    plan.entries.iter().filter_map(of_group).collect()
+    plan.entries.iter().filter_map(enforcing_group).collect()
 }
 
 /// Returns the declarations of the sets that record plaintext senders.
 pub(super) fn sets(plan: &TrafficPlan) -> String {
     let mut text = String::new();
-    for group_id in groups(plan) {
+    for group_id in enforcing_groups(plan) {
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {}_{family} {{ type {family}_addr; size {MOST}; flags dynamic; timeout {}s; }}",
-                chain(group_id),
-                REMEMBERED.as_secs()
+                "\tset {}_{family} {{ type {family}_addr; size {MAX_SOURCES}; flags dynamic; timeout {}s; }}",
+                chain_name(group_id),
+                SOURCE_TIMEOUT.as_secs()
             );
         }
     }
@@ -65,14 +65,14 @@ pub(super) fn sets(plan: &TrafficPlan) -> String {
 /// Returns the name and rules of each group's drop chain. `drop` is a separate rule, because a
 /// failed update of a full set aborts the rest of its rule.
 pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [String; 3])> {
-    groups(plan).into_iter().map(|group_id| {
-        let name = chain(group_id);
-        let remember = |family: &str, protocol: &str| {
+    enforcing_groups(plan).into_iter().map(|group_id| {
+        let name = chain_name(group_id);
+        let record_source = |family: &str, protocol: &str| {
             format!("meta nfproto {family} update @{name}_{family} {{ {protocol} saddr counter }}")
         };
         let rules = [
-            remember("ipv4", "ip"),
-            remember("ipv6", "ip6"),
+            record_source("ipv4", "ip"),
+            record_source("ipv6", "ip6"),
             "drop".to_owned(),
         ];
         (name, rules)
@@ -80,38 +80,40 @@ pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [Strin
 }
 
 /// Parses the group ID from the name of a source set.
-pub(super) fn group_of(set: &str) -> Option<u32> {
-    let (group_id, _) = set.strip_prefix(OF_GROUP)?.split_once('_')?;
+pub(super) fn parse_group_id(set: &str) -> Option<u32> {
+    let (group_id, _) = set.strip_prefix(GROUP_PREFIX)?.split_once('_')?;
     group_id.parse().ok()
 }
 
 /// Parses one line of set elements, such as
 /// `10.1.0.3 counter packets 2 bytes 168 expires 57s344ms`.
-pub(super) fn sources(group_id: u32, line: &str) -> impl Iterator<Item = ClearSource> {
+pub(super) fn parse_sources(group_id: u32, line: &str) -> impl Iterator<Item = PlaintextSource> {
     line.split(['=', '{', '}', ',']).filter_map(move |element| {
         let words: Vec<&str> = element.split_whitespace().collect();
         let after = |word: &str| {
             let mut words = words.iter().skip_while(|other| **other != word);
             words.nth(1).copied()
         };
-        let left = after("expires").and_then(time).unwrap_or_default();
-        Some(ClearSource {
+        let expires_in = after("expires")
+            .and_then(parse_duration)
+            .unwrap_or_default();
+        Some(PlaintextSource {
             group_id,
             source: words.first()?.parse().ok()?,
             packets: after("packets")?.parse().ok()?,
-            silent: REMEMBERED.saturating_sub(left),
+            idle: SOURCE_TIMEOUT.saturating_sub(expires_in),
         })
     })
 }
 
 /// Parses an `nft` duration such as `1m` or `57s344ms`.
-fn time(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let mut total = Duration::ZERO;
     let mut rest = text;
     while !rest.is_empty() {
-        let (number, behind) = rest.split_at(rest.find(|letter: char| letter.is_alphabetic())?);
-        let next = behind.find(|letter: char| letter.is_ascii_digit());
-        let (unit, behind) = behind.split_at(next.unwrap_or(behind.len()));
+        let (number, tail) = rest.split_at(rest.find(|letter: char| letter.is_alphabetic())?);
+        let next = tail.find(|letter: char| letter.is_ascii_digit());
+        let (unit, tail) = tail.split_at(next.unwrap_or(tail.len()));
         let milliseconds = match unit {
             "ms" => 1,
             "s" => 1000,
@@ -120,53 +122,53 @@ fn time(text: &str) -> Option<Duration> {
         };
         let part = number.parse::<u64>().ok()?.checked_mul(milliseconds)?;
         total = total.saturating_add(Duration::from_millis(part));
-        rest = behind;
+        rest = tail;
     }
     Some(total)
 }
 
 /// Most recent plaintext senders, retained after they expire from the kernel's sets.
 #[derive(Debug, Default)]
-pub struct ClearSources {
-    last: Offenders,
+pub struct PlaintextSources {
+    recent: Offenders,
     /// Kernel packet count per group and source at the last update.
-    counted: BTreeMap<(u32, IpAddr), u64>,
-    looked: Option<Instant>,
+    last_counts: BTreeMap<(u32, IpAddr), u64>,
+    updated_at: Option<Instant>,
 }
 
-impl ClearSources {
+impl PlaintextSources {
     /// Updates the records from the current contents of the kernel's sets.
-    pub fn note(&mut self, now: Instant, sources: &[ClearSource]) {
-        let mut before = std::mem::take(&mut self.counted);
+    pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
+        let mut before = std::mem::take(&mut self.last_counts);
         // The sets are read only after new packets, so the previously counted entries may have
         // expired since.
-        let last = self.looked.replace(now);
-        if last.is_some_and(|last| now.saturating_duration_since(last) > REMEMBERED) {
+        let last = self.updated_at.replace(now);
+        if last.is_some_and(|last| now.saturating_duration_since(last) > SOURCE_TIMEOUT) {
             before.clear();
         }
         for seen in sources {
             let key = (seen.group_id, seen.source);
-            self.counted.insert(key, seen.packets);
+            self.last_counts.insert(key, seen.packets);
             // A lower count means that the entry expired and was re-added, so all of its packets
             // are new.
             let known = before.get(&key).filter(|known| **known <= seen.packets);
             let packets = seen.packets - known.copied().unwrap_or(0);
             if packets > 0 {
-                self.last.add(Offender {
+                self.recent.add(Offender {
                     group_id: seen.group_id,
                     source: seen.source,
                     sender_id: None,
-                    offence: Offence::Clear,
+                    offence: Offence::Plaintext,
                     packets,
-                    last_seen: now.checked_sub(seen.silent).unwrap_or(now),
+                    last_seen: now.checked_sub(seen.idle).unwrap_or(now),
                 });
             }
         }
     }
 
     /// Returns the most recent plaintext senders of all groups.
-    pub fn last(&self) -> &[Offender] {
-        self.last.as_slice()
+    pub fn recent(&self) -> &[Offender] {
+        self.recent.as_slice()
     }
 }
 
@@ -174,60 +176,64 @@ impl ClearSources {
 mod tests {
     use super::*;
 
-    fn source(packets: u64, silent: u64) -> ClearSource {
-        ClearSource {
+    fn source(packets: u64, idle: u64) -> PlaintextSource {
+        PlaintextSource {
             group_id: 7,
             source: [10, 1, 0, 3].into(),
             packets,
-            silent: Duration::from_secs(silent),
+            idle: Duration::from_secs(idle),
         }
     }
 
     #[test]
-    fn elements_are_read_as_every_version_of_nft_writes_them() {
+    fn parses_elements_from_all_nft_versions() {
         for line in [
             "elements = { 10.1.0.3 counter packets 2 bytes 168 expires 57s344ms,",
             "             10.1.0.3 timeout 1m expires 57s344ms counter packets 2 bytes 168 }",
             "             10.1.0.3 expires 57s344ms : counter packets 2 bytes 168 }",
         ] {
-            let silent = Duration::from_millis(2656);
-            let expected = ClearSource {
-                silent,
+            let idle = Duration::from_millis(2656);
+            let expected = PlaintextSource {
+                idle,
                 ..source(2, 0)
             };
-            assert_eq!(sources(7, line).collect::<Vec<_>>(), [expected], "{line}");
+            assert_eq!(
+                parse_sources(7, line).collect::<Vec<_>>(),
+                [expected],
+                "{line}"
+            );
         }
-        assert_eq!(time("1m3s"), Some(Duration::from_secs(63)));
-        assert_eq!(time("never"), None);
-        assert_eq!(group_of(&format!("{}_ipv4", chain(7))), Some(7));
-        assert_eq!(group_of("unmatched_ipv4"), None);
+        assert_eq!(parse_duration("1m3s"), Some(Duration::from_secs(63)));
+        assert_eq!(parse_duration("never"), None);
+        assert_eq!(parse_group_id(&format!("{}_ipv4", chain_name(7))), Some(7));
+        assert_eq!(parse_group_id("unmatched_ipv4"), None);
     }
 
     #[test]
-    fn what_the_kernel_forgot_between_two_looks_is_counted_from_the_beginning() {
+    fn count_restarts_after_entry_expires() {
         let now = Instant::now();
-        let mut known = ClearSources::default();
-        known.note(now, &[source(2, 0)]);
-        known.note(now + 2 * REMEMBERED, &[source(3, 0)]);
-        assert_eq!(known.last()[0].packets, 5);
+        let mut known = PlaintextSources::default();
+        known.update(now, &[source(2, 0)]);
+        known.update(now + 2 * SOURCE_TIMEOUT, &[source(3, 0)]);
+        assert_eq!(known.recent()[0].packets, 5);
     }
 
     #[test]
-    fn packets_are_counted_once_however_often_the_kernel_tells_them() {
+    fn repeated_updates_count_each_packet_once() {
         let now = Instant::now() + Duration::from_secs(60);
-        let mut known = ClearSources::default();
-        let mut look = |sources: &[ClearSource]| {
-            known.note(now, sources);
-            let last = known.last().first().expect("a source");
+        let mut known = PlaintextSources::default();
+        let mut update = |sources: &[PlaintextSource]| {
+            known.update(now, sources);
+            let last = known.recent().first().expect("a source");
             (last.packets, now.saturating_duration_since(last.last_seen))
         };
         let seconds = Duration::from_secs;
-        assert_eq!(look(&[source(2, 3)]), (2, seconds(3)));
-        assert_eq!(look(&[source(2, 8)]), (2, seconds(3)), "nothing new");
-        assert_eq!(look(&[source(5, 1)]), (5, seconds(1)));
+        assert_eq!(update(&[source(2, 3)]), (2, seconds(3)));
+        assert_eq!(update(&[source(2, 8)]), (2, seconds(3)), "nothing new");
+        assert_eq!(update(&[source(5, 1)]), (5, seconds(1)));
         // The count drops because the kernel's entry expired.
-        assert_eq!(look(&[source(1, 0)]), (6, seconds(0)));
-        assert_eq!(look(&[]), (6, seconds(0)));
-        assert_eq!(look(&[source(1, 0)]), (7, seconds(0)));
+        assert_eq!(update(&[source(1, 0)]), (6, seconds(0)));
+        assert_eq!(update(&[]), (6, seconds(0)));
+        assert_eq!(update(&[source(1, 0)]), (7, seconds(0)));
     }
 }

@@ -6,21 +6,25 @@
 //! frames to an interface, or to bypass NetworkPolicies through the TUN device. Unlike packets from
 //! the IP stack, those frames have no route attached, and these rules drop them on that basis.
 
-use super::{Guard, GuardError, commit, table, without};
+use super::{Firewall, FirewallError, commit, delete_table_commands, table_name};
 use crate::messages;
 
 /// Drops frames written directly to the protected interfaces, except ARP (sent by the kernel) and
 /// ESP over IPv4 (sent by the fast path). Like all firewall rules, these remain after the process
 /// exits.
-pub(crate) fn block_frames(guard: &Guard) {
+pub(crate) fn block_frames(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
-    install(&interface_table(&guard.member), &guard.interfaces, &allowed);
+    install(
+        &interface_table(&firewall.member),
+        &firewall.interfaces,
+        &allowed,
+    );
 }
 
 /// Drops all frames written directly to the TUN device, which must already exist.
-pub(crate) fn block_frames_to_device(guard: &Guard) {
-    let device = std::slice::from_ref(&guard.device);
-    install(&device_table(&guard.member), device, &[]);
+pub(crate) fn block_frames_to_device(firewall: &Firewall) {
+    let device = std::slice::from_ref(&firewall.device);
+    install(&device_table(&firewall.member), device, &[]);
 }
 
 fn install(table: &str, devices: &[String], allowed: &[&str]) {
@@ -32,32 +36,34 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
         "{}table netdev {table} {{\n\tchain leaving {{\n\
          \t\ttype filter hook egress devices = {{ {} }} priority filter; policy accept;\n\
          {}\t\tcounter drop\n\t}}\n}}\n",
-        without("netdev", table),
+        delete_table_commands("netdev", table),
         devices.join(", "),
         allowed.concat(),
     );
     if let Err(error) = commit(&text) {
-        runtime::tell!(&messages::PACKET_SOCKETS_OPEN, %error);
+        runtime::log_event!(&messages::PACKET_SOCKETS_OPEN, %error);
     }
 }
 
 /// Removes the rules of `member`; does nothing when there are none.
-pub(super) fn remove(member: &str) -> Result<(), GuardError> {
+pub(super) fn remove(member: &str) -> Result<(), FirewallError> {
     let tables = [interface_table(member), device_table(member)];
-    let text = tables.map(|table| without("netdev", &table)).concat();
+    let text = tables
+        .map(|table| delete_table_commands("netdev", &table))
+        .concat();
     match commit(&text) {
         // A kernel without the netdev family rejects the command, and has no rules to remove.
-        Err(GuardError::Refused(_)) => Ok(()),
+        Err(FirewallError::Rejected(_)) => Ok(()),
         other => other,
     }
 }
 
 fn interface_table(member: &str) -> String {
-    format!("{}_frames", table(member))
+    format!("{}_frames", table_name(member))
 }
 
 fn device_table(member: &str) -> String {
-    format!("{}_device_frames", table(member))
+    format!("{}_device_frames", table_name(member))
 }
 
 #[cfg(test)]
@@ -69,26 +75,28 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
-    use crate::test_netns::{in_own_network, ip};
+    use crate::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]
-    fn the_mark_frees_only_what_a_member_sends_where_others_can_set_it() {
-        in_own_network(|| {
+    fn restricted_mark_exempts_only_esp_and_key_server_ports() {
+        in_new_netns(|| {
             ip("link add eth0 type veth peer name far");
             ip("link set far up");
             ip("link set eth0 up");
             ip("address add 10.0.0.1/24 dev eth0");
-            let sent = |confined: Option<BTreeSet<u16>>| {
-                let guard = Guard {
+            let sent = |restrict_mark_to_ports: Option<BTreeSet<u16>>| {
+                let firewall = Firewall {
                     interfaces: vec!["eth0".to_owned()],
-                    confined,
-                    ..super::super::tests::guard()
+                    restrict_mark_to_ports,
+                    ..super::super::tests::test_firewall()
                 };
                 let closed = TrafficPlan::before_registration(true, Vec::new());
-                guard.install(&closed).expect("installed");
+                firewall.install(&closed).expect("installed");
                 let socket = UdpSocket::bind("10.0.0.1:0").expect("a socket");
-                SockRef::from(&socket).set_mark(guard.mark).expect("marked");
+                SockRef::from(&socket)
+                    .set_mark(firewall.mark)
+                    .expect("marked");
                 [4500, 848, 53].map(|port| socket.send_to(b"?", ("10.0.0.2", port)).is_ok())
             };
             assert_eq!(sent(None), [true, true, true]);

@@ -5,12 +5,12 @@ use gm_core::spd::Selector;
 
 /// Direction of a packet relative to this member.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     Outbound,
     Inbound,
 }
 
-impl Way {
+impl Direction {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Outbound => "outbound",
@@ -21,14 +21,17 @@ impl Way {
 
 /// Returns the access list in evaluation order, pairing each entry with its selector for
 /// `direction`.
-pub(super) fn in_order(plan: &TrafficPlan, way: Way) -> Vec<(Selector, &PlanEntry)> {
+pub(super) fn ordered_entries(
+    plan: &TrafficPlan,
+    direction: Direction,
+) -> Vec<(Selector, &PlanEntry)> {
     let (local, group): (Vec<&PlanEntry>, Vec<&PlanEntry>) = plan
         .entries
         .iter()
         .partition(|entry| entry.origin == Origin::Local);
-    let local = local.into_iter().map(|entry| match way {
-        Way::Outbound => (entry.selector.clone(), entry),
-        Way::Inbound => (entry.selector.mirrored(), entry),
+    let local = local.into_iter().map(|entry| match direction {
+        Direction::Outbound => (entry.selector.clone(), entry),
+        Direction::Inbound => (entry.selector.mirrored(), entry),
     });
     let written = group.iter().map(|entry| (entry.selector.clone(), *entry));
     let mirrored = group

@@ -15,29 +15,30 @@ use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
 use super::matches::{
-    address_match, has_ports, later_fragment, names, portless, range_text, selector_match, words,
+    address_match, family_keywords, format_range, has_ports, interface_set,
+    non_initial_fragment_match, selector_match, without_ports,
 };
-use super::rule_order::{Way, in_order};
+use super::rule_order::{Direction, ordered_entries};
 use super::{
-    BYPASS, EXPOSED, Guard, UNMATCHED, fragments, icmp_errors, nat_forwarding, plaintext, table,
-    without,
+    BYPASS_PREFIX, EXPOSED_PREFIX, Firewall, UNMATCHED_PREFIX, delete_table_commands, fragments,
+    icmp_errors, nat_forwarding, plaintext, table_name,
 };
 
 /// The last hook priority before conntrack confirms a connection. Source NAT and all other filters
 /// have run by then.
-const LAST: &str = "2147483646";
+const LAST_PRIORITY: &str = "2147483646";
 
 /// ICMPv6 types that a link needs to work: neighbour discovery, router discovery and MLD.
-pub(crate) const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
+pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
 /// Maximum number of address pairs recorded as samples of packets that match no permit rule.
-const EXAMPLES: usize = 16;
+const MAX_UNMATCHED_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
+enum CheckStage {
     /// The only check, on a host without NAT.
     Only,
     /// The last check, on a host with NAT.
@@ -47,88 +48,103 @@ enum Check {
     BeforeNat,
 }
 
-impl Guard {
+impl Firewall {
     /// Returns the `nft` transaction that installs the rules for `plan`.
     pub fn ruleset(&self, plan: &TrafficPlan) -> String {
-        let name = table(&self.member);
-        let (protected, others) = self.sides();
+        let name = table_name(&self.member);
+        let (protected, unprotected) = self.interface_matches();
         let mut text = format!(
             "{}table inet {name} {{\n\
              \tcounter closed_outbound {{ }}\n\tcounter closed_inbound {{ }}\n\
              \tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
-             \tcounter {BYPASS}outbound {{ }}\n\tcounter {BYPASS}inbound {{ }}\n\
-             \tcounter {EXPOSED}outbound {{ }}\n\tcounter {EXPOSED}inbound {{ }}\n\
-             \tcounter {UNMATCHED}outbound {{ }}\n",
-            without("inet", &name)
+             \tcounter {BYPASS_PREFIX}outbound {{ }}\n\tcounter {BYPASS_PREFIX}inbound {{ }}\n\
+             \tcounter {EXPOSED_PREFIX}outbound {{ }}\n\tcounter {EXPOSED_PREFIX}inbound {{ }}\n\
+             \tcounter {UNMATCHED_PREFIX}outbound {{ }}\n",
+            delete_table_commands("inet", &name)
         );
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {UNMATCHED}{family} {{ type {family}_addr . {family}_addr; size {EXAMPLES}; flags dynamic; }}"
+                "\tset {UNMATCHED_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
             );
         }
         text.push_str(&plaintext::sets(plan));
         // In the fail-close state only locally configured flows are allowed, and those use pre-NAT
         // addresses.
-        let has_nat = self.host_translates && !plan.closed;
+        let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
             text.push_str(&nat_forwarding::sets());
         }
-        let mut chain = |title: &str, rules: &[String]| {
-            let _ = writeln!(text, "\tchain {title} {{");
+        let mut add_chain = |chain_name: &str, rules: &[String]| {
+            let _ = writeln!(text, "\tchain {chain_name} {{");
             for rule in rules {
                 let _ = writeln!(text, "\t\t{rule}");
             }
             text.push_str("\t}\n");
         };
-        chain("unmatched", &unmatched(plan));
-        chain(icmp_errors::CHAIN, &icmp_errors::rules(plan));
-        for (title, rules) in plaintext::chains(plan) {
-            chain(&title, &rules);
+        add_chain("unmatched", &unmatched_rules(plan));
+        add_chain(icmp_errors::CHAIN, &icmp_errors::rules(plan));
+        for (chain_name, rules) in plaintext::chains(plan) {
+            add_chain(&chain_name, &rules);
         }
-        let mut check = Check::Only;
+        let mut stage = CheckStage::Only;
         if has_nat {
-            check = Check::AfterNat;
-            for (title, rules) in nat_forwarding::chains(plan, &self.device, self.mark) {
-                chain(title, &rules);
+            stage = CheckStage::AfterNat;
+            for (chain_name, rules) in nat_forwarding::chains(plan, &self.device, self.mark) {
+                add_chain(chain_name, &rules);
             }
-            for (title, way) in [
-                ("outbound_before_nat", Way::Outbound),
-                ("inbound_before_nat", Way::Inbound),
+            for (chain_name, direction) in [
+                ("outbound_before_nat", Direction::Outbound),
+                ("inbound_before_nat", Direction::Inbound),
             ] {
-                chain(title, &policy(plan, way, Check::BeforeNat));
+                add_chain(
+                    chain_name,
+                    &policy_rules(plan, direction, CheckStage::BeforeNat),
+                );
             }
-            chain(
+            add_chain(
                 "before_source_nat",
-                &self.output(plan, "filter", "outbound_before_nat"),
+                &self.output_rules(plan, "filter", "outbound_before_nat"),
             );
             let before = hook("prerouting", "-110");
-            chain(
+            add_chain(
                 "before_destination_nat",
-                &self.input(before, &others, "inbound_before_nat"),
+                &self.input_rules(before, &unprotected, "inbound_before_nat"),
             );
         }
-        chain("outbound_policy", &policy(plan, Way::Outbound, check));
-        chain("inbound_policy", &policy(plan, Way::Inbound, check));
+        add_chain(
+            "outbound_policy",
+            &policy_rules(plan, Direction::Outbound, stage),
+        );
+        add_chain(
+            "inbound_policy",
+            &policy_rules(plan, Direction::Inbound, stage),
+        );
         if fragments::are_marked(plan) {
-            chain(fragments::CHAIN, &fragments::rules(plan, self.mark));
-            chain(fragments::HOOKED, &fragments::hooked(&self.device));
+            add_chain(fragments::CHAIN, &fragments::rules(plan, self.mark));
+            add_chain(
+                fragments::BASE_CHAIN,
+                &fragments::base_chain_rules(&self.device),
+            );
         }
-        let priority = if plan.closed { "filter" } else { LAST };
-        chain("output", &self.output(plan, priority, "outbound_policy"));
-        chain(
+        let priority = if plan.closed { "filter" } else { LAST_PRIORITY };
+        add_chain(
+            "output",
+            &self.output_rules(plan, priority, "outbound_policy"),
+        );
+        add_chain(
             "input",
-            &self.input(hook("input", "filter"), &others, "inbound_policy"),
+            &self.input_rules(hook("input", "filter"), &unprotected, "inbound_policy"),
         );
         // Forward transit ESP unchanged. Setting our mark lets it pass the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
-        let passes = format!("meta mark set {:#x} accept", self.mark);
-        chain(
+        let mark_and_accept = format!("meta mark set {:#x} accept", self.mark);
+        add_chain(
             "forward",
             &[
                 hook("forward", "filter"),
-                format!("{in_transit} meta l4proto esp {passes}"),
-                format!("{in_transit} udp dport 4500 {passes}"),
+                format!("{in_transit} meta l4proto esp {mark_and_accept}"),
+                format!("{in_transit} udp dport 4500 {mark_and_accept}"),
                 format!(
                     "oifname \"{}\" meta mark != {:#x} jump unmatched",
                     self.device,
@@ -144,45 +160,46 @@ impl Guard {
     }
 
     /// Returns the interface name matches for the protected and the unprotected interfaces.
-    fn sides(&self) -> (String, String) {
+    fn interface_matches(&self) -> (String, String) {
         if self.interfaces.is_empty() {
-            let own = names(&["lo", self.device.as_str()]);
+            let own = interface_set(&["lo", self.device.as_str()]);
             (format!("!= {own}"), own)
         } else {
-            let named = names(&self.interfaces);
+            let named = interface_set(&self.interfaces);
             (named.clone(), format!("!= {named}"))
         }
     }
 
     /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
     /// DNAT in the output hook can change a packet's destination and route.
-    fn output(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
+    fn output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
         // In the fail-close state, blocked traffic is also routed into the TUN device, so that it
         // cannot leak if these rules are deleted. Filter that device too, so that senders get an
         // error and the drops are counted.
-        let judged = match (plan.closed, self.interfaces.is_empty()) {
-            (false, _) => self.sides().1,
-            (true, true) => names(&["lo"]),
+        let exempt = match (plan.closed, self.interfaces.is_empty()) {
+            (false, _) => self.interface_matches().1,
+            (true, true) => interface_set(&["lo"]),
             (true, false) => {
                 let named = self.interfaces.iter().map(String::as_str);
                 let all: Vec<&str> = named.chain([self.device.as_str()]).collect();
-                format!("!= {}", names(&all))
+                format!("!= {}", interface_set(&all))
             }
         };
         let mut rules = vec![
             hook("postrouting", priority),
-            format!("oifname {judged} accept"),
+            format!("oifname {exempt} accept"),
         ];
-        let own = self.own_packets().into_iter();
-        rules.extend(own.map(|fits| format!("meta mark {:#x} {fits}accept", self.mark)));
-        rules.push(format!("icmpv6 type {{ {LINK_CONTROL} }} accept"));
+        let own = self.own_packet_matches().into_iter();
+        rules
+            .extend(own.map(|conditions| format!("meta mark {:#x} {conditions}accept", self.mark)));
+        rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if plan.closed {
             // Accept traffic into the TUN device for groups that already have keys.
             let encrypted = plan.outbound().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
-                let fits = selector_match(selector);
-                format!("oifname \"{}\" {fits} accept", self.device)
+                let conditions = selector_match(selector);
+                format!("oifname \"{}\" {conditions} accept", self.device)
             }));
         }
         rules.push(format!("jump {policy}"));
@@ -191,8 +208,8 @@ impl Guard {
 
     /// Returns the match expressions that identify the member's own packets in addition to the
     /// mark. Each non-empty expression ends with a space.
-    fn own_packets(&self) -> Vec<String> {
-        let Some(key_server_ports) = &self.confined else {
+    fn own_packet_matches(&self) -> Vec<String> {
+        let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];
         };
         let ports = [4500].iter().chain(key_server_ports);
@@ -205,16 +222,16 @@ impl Guard {
         own
     }
 
-    fn input(&self, hook: String, others: &str, policy: &str) -> Vec<String> {
+    fn input_rules(&self, hook: String, unprotected: &str, policy: &str) -> Vec<String> {
         let mut rules = vec![
             hook,
-            format!("iifname {others} accept"),
+            format!("iifname {unprotected} accept"),
             // ESP reaches only our sockets, and is matched first because it is nearly all of the
             // traffic. No packet is accepted on its source address alone, because an attacker can
             // spoof a key server's address.
             "meta l4proto esp accept".to_owned(),
             "udp dport 4500 accept".to_owned(),
-            format!("icmpv6 type {{ {LINK_CONTROL} }} accept"),
+            format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"),
             "meta l4proto igmp accept".to_owned(),
             // Path MTU discovery needs these ICMP errors. Only the MTU in them is used.
             "icmp type destination-unreachable icmp code frag-needed accept".to_owned(),
@@ -241,32 +258,32 @@ impl Guard {
     }
 }
 
-fn policy(plan: &TrafficPlan, way: Way, check: Check) -> Vec<String> {
+fn policy_rules(plan: &TrafficPlan, direction: Direction, stage: CheckStage) -> Vec<String> {
     let mut rules = Vec::new();
     if plan.closed {
-        for flow in &plan.allow_clear {
-            let seen = match way {
-                Way::Outbound => flow.clone(),
-                Way::Inbound => flow.mirrored(),
+        for flow in &plan.allow_plaintext {
+            let directed = match direction {
+                Direction::Outbound => flow.clone(),
+                Direction::Inbound => flow.mirrored(),
             };
-            rules.push(passes(&seen, way));
+            rules.push(bypass_rule(&directed, direction));
         }
-        rules.push(format!("counter name closed_{} drop", way.name()));
+        rules.push(format!("counter name closed_{} drop", direction.name()));
         return rules;
     }
-    if way == Way::Outbound {
+    if direction == Direction::Outbound {
         rules.extend(icmp_errors::jumps(plan));
     }
-    for (selector, entry) in in_order(plan, way) {
-        rules.extend(entry_rules(&selector, entry, way, check));
+    for (selector, entry) in ordered_entries(plan, direction) {
+        rules.extend(entry_rules(&selector, entry, direction, stage));
     }
-    if check == Check::BeforeNat {
+    if stage == CheckStage::BeforeNat {
         return rules;
     }
     if plan.exposed {
-        rules.push(format!("counter name {EXPOSED}{}", way.name()));
+        rules.push(format!("counter name {EXPOSED_PREFIX}{}", direction.name()));
     }
-    if way == Way::Outbound && !unmatched(plan).is_empty() {
+    if direction == Direction::Outbound && !unmatched_rules(plan).is_empty() {
         rules.push("jump unmatched".to_owned());
     }
     rules
@@ -275,7 +292,7 @@ fn policy(plan: &TrafficPlan, way: Way, check: Check) -> Vec<String> {
 /// Returns rules that count and sample packets that match a permit rule's destination but no permit
 /// rule's source. Such packets are never encrypted: they either leave in plaintext or are routed
 /// into the TUN device and dropped.
-fn unmatched(plan: &TrafficPlan) -> Vec<String> {
+fn unmatched_rules(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
     for entry in group.filter(|entry| entry.origin != Origin::Local) {
@@ -287,12 +304,12 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
                 continue;
             }
             let known = sources
-                .entry((selector.family(), range_text(&selector.destination)))
+                .entry((selector.family(), format_range(&selector.destination)))
                 .or_insert_with(|| Some(Vec::new()));
             if selector.source.is_any() {
                 *known = None;
             } else if let Some(known) = known {
-                let source = range_text(&selector.source);
+                let source = format_range(&selector.source);
                 if !known.contains(&source) {
                     known.push(source);
                 }
@@ -302,14 +319,14 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
     sources
         .into_iter()
         .filter_map(|((family, destination), sources)| {
-            let (protocol, family) = words(family);
+            let (protocol, family) = family_keywords(family);
             let others: Vec<String> = sources?
                 .iter()
                 .map(|source| format!("{protocol} saddr != {source}"))
                 .collect();
             Some(format!(
-                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED}outbound \
-                 add @{UNMATCHED}{family} {{ {protocol} saddr . {protocol} daddr }} return",
+                "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED_PREFIX}outbound \
+                 add @{UNMATCHED_PREFIX}{family} {{ {protocol} saddr . {protocol} daddr }} return",
                 others.join(" ")
             ))
         })
@@ -318,41 +335,57 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
 
 /// Returns the rules that apply `entry` to packets matching `selector`, which is the entry's
 /// selector or its mirror.
-fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way, check: Check) -> Vec<String> {
+fn entry_rules(
+    selector: &Selector,
+    entry: &PlanEntry,
+    direction: Direction,
+    stage: CheckStage,
+) -> Vec<String> {
     let treatment = entry.treatment;
-    let drops = match (treatment, way) {
-        (Treatment::Clear, _) => false,
-        (Treatment::Protect { outbound, .. }, Way::Outbound) => outbound,
-        (Treatment::Protect { inbound, .. }, Way::Inbound) => inbound,
+    let drops = match (treatment, direction) {
+        (Treatment::Plaintext, _) => false,
+        (Treatment::Protect { outbound, .. }, Direction::Outbound) => outbound,
+        (Treatment::Protect { inbound, .. }, Direction::Inbound) => inbound,
     };
     let conditions = selector_match(selector);
     if !drops {
         return match treatment {
-            Treatment::Clear if check != Check::BeforeNat => vec![passes(selector, way)],
-            Treatment::Clear | Treatment::Protect { .. } => vec![format!("{conditions} return")],
+            Treatment::Plaintext if stage != CheckStage::BeforeNat => {
+                vec![bypass_rule(selector, direction)]
+            }
+            Treatment::Plaintext | Treatment::Protect { .. } => {
+                vec![format!("{conditions} return")]
+            }
         };
     }
-    let dropped = match (way, entry.origin) {
-        (Way::Inbound, Origin::Group(group_id)) => format!("jump {}", plaintext::chain(group_id)),
-        (Way::Outbound, _) if check == Check::AfterNat => format!("jump {}", nat_forwarding::DROP),
+    let drop_action = match (direction, entry.origin) {
+        (Direction::Inbound, Origin::Group(group_id)) => {
+            format!("jump {}", plaintext::chain_name(group_id))
+        }
+        (Direction::Outbound, _) if stage == CheckStage::AfterNat => {
+            format!("jump {}", nat_forwarding::DROP_CHAIN)
+        }
         _ => "drop".to_owned(),
     };
-    let verdict = format!("counter name clear_{} {dropped}", way.name());
+    let verdict = format!("counter name clear_{} {drop_action}", direction.name());
     let mut rules = vec![format!("{conditions} {verdict}")];
     // Non-initial fragments of a forwarded packet have no ports, so drop all such plaintext
     // fragments between these addresses.
     if has_ports(selector) {
-        let fragment = later_fragment(selector.family());
-        let fits = selector_match(&portless(selector));
-        rules.push(format!("{fits} {fragment} {verdict}"));
+        let fragment = non_initial_fragment_match(selector.family());
+        let portless_conditions = selector_match(&without_ports(selector));
+        rules.push(format!("{portless_conditions} {fragment} {verdict}"));
     }
     rules
 }
 
 /// Returns a rule that counts and allows plaintext packets matching `selector`.
-fn passes(selector: &Selector, way: Way) -> String {
-    let fits = selector_match(selector);
-    format!("{fits} counter name {BYPASS}{} return", way.name())
+fn bypass_rule(selector: &Selector, direction: Direction) -> String {
+    let conditions = selector_match(selector);
+    format!(
+        "{conditions} counter name {BYPASS_PREFIX}{} return",
+        direction.name()
+    )
 }
 
 fn hook(name: &str, priority: &str) -> String {

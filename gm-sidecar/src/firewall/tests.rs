@@ -5,10 +5,10 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
-use crate::test_netns::{in_own_network, ip};
+use crate::test_netns::{in_new_netns, ip};
 
-pub(super) fn guard() -> Guard {
-    Guard {
+pub(super) fn test_firewall() -> Firewall {
+    Firewall {
         member: "m-1".to_owned(),
         interfaces: vec!["eth0".to_owned(), "eth1".to_owned()],
         device: "getvpn0".to_owned(),
@@ -16,13 +16,13 @@ pub(super) fn guard() -> Guard {
         ike_ports: vec![848],
         rekey_groups: vec!["239.1.2.3:848".parse().expect("address")],
         operator: Some("10.96.0.9:9443".parse().expect("address")),
-        confined: None,
-        host_translates: false,
+        restrict_mark_to_ports: None,
+        host_has_nat: false,
     }
 }
 
 fn between(source: &str, destination: &str) -> Selector {
-    let range = |text: &str| AddressRange::network(text.parse().expect("network"));
+    let range = |text: &str| AddressRange::from_network(text.parse().expect("network"));
     Selector::between(range(source), range(destination))
 }
 
@@ -34,7 +34,7 @@ fn web(source: &str, destination: &str) -> Selector {
     }
 }
 
-const BOTH: Treatment = Treatment::Protect {
+const PROTECT_BOTH: Treatment = Treatment::Protect {
     outbound: true,
     inbound: true,
 };
@@ -49,20 +49,20 @@ fn open_plan() -> TrafficPlan {
     TrafficPlan {
         closed: false,
         exposed: false,
-        allow_clear: Vec::new(),
+        allow_plaintext: Vec::new(),
         entries: vec![
             entry(
                 Origin::Local,
-                Treatment::Clear,
+                Treatment::Plaintext,
                 web("0.0.0.0/0", "10.9.0.0/16"),
             ),
             entry(
                 group,
-                Treatment::Clear,
+                Treatment::Plaintext,
                 between("10.1.0.0/16", "10.1.9.0/24"),
             ),
-            entry(group, BOTH, between("10.1.0.0/16", "10.1.0.0/16")),
-            entry(group, BOTH, web("10.1.0.0/16", "10.2.0.0/16")),
+            entry(group, PROTECT_BOTH, between("10.1.0.0/16", "10.1.0.0/16")),
+            entry(group, PROTECT_BOTH, web("10.1.0.0/16", "10.2.0.0/16")),
             entry(
                 group,
                 Treatment::Protect {
@@ -72,12 +72,12 @@ fn open_plan() -> TrafficPlan {
                 between("fd00:1::/32", "fd00:1::/32"),
             ),
         ],
-        received: Vec::new(),
+        inbound_only: Vec::new(),
     }
 }
 
 fn closed_plan() -> TrafficPlan {
-    let mut ssh = Selector::between(Family::V4.addresses(), Family::V4.addresses());
+    let mut ssh = Selector::between(Family::V4.address_range(), Family::V4.address_range());
     ssh.protocol = Some(6);
     ssh.source_ports = 22..=22;
     TrafficPlan::before_registration(true, vec![ssh])
@@ -92,30 +92,33 @@ fn assert_golden(text: &str, golden: &str) {
 }
 
 #[test]
-fn the_closed_ruleset_is_as_reviewed() {
+fn closed_ruleset_matches_golden_file() {
     assert_golden(
-        &guard().ruleset(&closed_plan()),
+        &test_firewall().ruleset(&closed_plan()),
         include_str!("golden_closed.nft"),
     );
 }
 
 #[test]
-fn the_ruleset_of_a_registered_member_is_as_reviewed() {
+fn registered_ruleset_matches_golden_file() {
     assert_golden(
-        &guard().ruleset(&open_plan()),
+        &test_firewall().ruleset(&open_plan()),
         include_str!("golden_open.nft"),
     );
 }
 
 // GET VPN row 172
 #[test]
-fn what_may_be_clear_before_registration_and_the_drop_behind_it_are_gone_afterwards() {
-    let ssh = closed_plan().allow_clear;
+fn registration_removes_fail_close_rules() {
+    let ssh = closed_plan().allow_plaintext;
     let open = TrafficPlan {
-        allow_clear: ssh,
+        allow_plaintext: ssh,
         ..open_plan()
     };
-    let (closed, open) = (guard().ruleset(&closed_plan()), guard().ruleset(&open));
+    let (closed, open) = (
+        test_firewall().ruleset(&closed_plan()),
+        test_firewall().ruleset(&open),
+    );
     for rule in ["sport 22-22", "counter name closed_outbound drop"] {
         assert!(closed.contains(rule), "{closed}");
         assert!(!open.contains(rule), "{open}");
@@ -124,14 +127,15 @@ fn what_may_be_clear_before_registration_and_the_drop_behind_it_are_gone_afterwa
 }
 
 #[test]
-fn what_goes_in_clear_for_want_of_a_policy_is_counted() {
-    let exposed = guard().ruleset(&TrafficPlan::before_registration(false, Vec::new()));
-    for way in ["outbound", "inbound"] {
-        let rule = format!("\tchain {way}_policy {{\n\t\tcounter name exposed_{way}\n\t}}");
+fn counts_plaintext_while_failing_open() {
+    let exposed = test_firewall().ruleset(&TrafficPlan::before_registration(false, Vec::new()));
+    for direction in ["outbound", "inbound"] {
+        let rule =
+            format!("\tchain {direction}_policy {{\n\t\tcounter name exposed_{direction}\n\t}}");
         assert!(exposed.contains(&rule), "{exposed}");
     }
     for plan in [closed_plan(), open_plan()] {
-        let text = guard().ruleset(&plan);
+        let text = test_firewall().ruleset(&plan);
         assert!(!text.contains("counter name exposed_"), "{text}");
     }
 }
@@ -139,48 +143,48 @@ fn what_goes_in_clear_for_want_of_a_policy_is_counted() {
 #[test]
 #[ignore = "needs root"]
 fn the_kernel_accepts_both_rulesets() {
-    guard().check(&closed_plan()).expect("closed rules");
-    guard().check(&open_plan()).expect("open rules");
+    test_firewall().check(&closed_plan()).expect("closed rules");
+    test_firewall().check(&open_plan()).expect("open rules");
     let exposed = TrafficPlan::before_registration(false, Vec::new());
-    guard().check(&exposed).expect("exposed rules");
+    test_firewall().check(&exposed).expect("exposed rules");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_kernel_lists_every_verdict_and_an_emptied_table_shows_none() {
-    in_own_network(|| {
-        for (plan, host_translates) in [
+    in_new_netns(|| {
+        for (plan, host_has_nat) in [
             (closed_plan(), true),
             (open_plan(), true),
             (open_plan(), false),
         ] {
-            let guard = Guard {
-                host_translates,
-                ..guard()
+            let firewall = Firewall {
+                host_has_nat,
+                ..test_firewall()
             };
-            guard.install(&plan).expect("rules");
-            let listed = guard.inspect().expect("nft").expect("a table");
-            assert_eq!(listed.verdicts, guard.verdicts(&plan));
+            firewall.install(&plan).expect("rules");
+            let listed = firewall.inspect().expect("nft").expect("a table");
+            assert_eq!(listed.verdict_count, firewall.verdict_count(&plan));
         }
         nft(&["flush", "table", "inet", "getvpn_m-1"], "").expect("nft");
-        let emptied = guard().inspect().expect("nft").expect("a table");
-        assert_eq!(emptied.verdicts, 0);
+        let emptied = test_firewall().inspect().expect("nft").expect("a table");
+        assert_eq!(emptied.verdict_count, 0);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
-    in_own_network(|| {
+fn drops_plaintext_icmp_error_quoting_protected_packet() {
+    in_new_netns(|| {
         ip("link set lo up");
-        let guard = Guard {
+        let firewall = Firewall {
             interfaces: vec!["lo".to_owned()],
-            ..guard()
+            ..test_firewall()
         };
         let plan = TrafficPlan {
             entries: vec![PlanEntry {
                 origin: Origin::Group(7),
-                treatment: BOTH,
+                treatment: PROTECT_BOTH,
                 selector: Selector {
                     protocol: Some(17),
                     ..between("127.0.0.0/8", "127.0.0.0/8")
@@ -188,16 +192,16 @@ fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
             }],
             ..TrafficPlan::default()
         };
-        guard.install(&plan).expect("rules");
+        firewall.install(&plan).expect("rules");
         // Simulate a decrypted packet: it passes the firewall and reaches a closed port, which
         // triggers an ICMP error.
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
-        let marked = socket2::SockRef::from(&socket).set_mark(guard.mark);
+        let marked = socket2::SockRef::from(&socket).set_mark(firewall.mark);
         marked.expect("a mark");
         socket.send_to(b"secret", "127.0.0.9:848").expect("sent");
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let listed = guard.inspect().expect("nft").expect("a table");
+            let listed = firewall.inspect().expect("nft").expect("a table");
             if listed.counters.get("clear_outbound") == Some(&1) {
                 break;
             }
@@ -208,12 +212,12 @@ fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_names_who_sends_in_clear_what_a_group_protects() {
-    in_own_network(|| {
+fn records_senders_of_plaintext_protected_traffic() {
+    in_new_netns(|| {
         ip("link set lo up");
-        let guard = Guard {
+        let firewall = Firewall {
             interfaces: vec!["lo".to_owned()],
-            ..guard()
+            ..test_firewall()
         };
         let plan = TrafficPlan {
             entries: vec![PlanEntry {
@@ -226,10 +230,10 @@ fn the_kernel_names_who_sends_in_clear_what_a_group_protects() {
             }],
             ..TrafficPlan::default()
         };
-        guard.install(&plan).expect("rules");
-        let inspect = || guard.inspect().expect("nft").expect("a table");
+        firewall.install(&plan).expect("rules");
+        let inspect = || firewall.inspect().expect("nft").expect("a table");
         let before = inspect();
-        assert!(before.clear.is_empty());
+        assert!(before.plaintext_sources.is_empty());
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         for _ in 0..3 {
             socket.send_to(b"clear", "127.0.0.9:9").expect("sent");
@@ -237,12 +241,16 @@ fn the_kernel_names_who_sends_in_clear_what_a_group_protects() {
         let deadline = Instant::now() + Duration::from_secs(60);
         let after = loop {
             let listed = inspect();
-            if listed.clear.iter().any(|seen| seen.packets == 3) {
+            if listed
+                .plaintext_sources
+                .iter()
+                .any(|seen| seen.packets == 3)
+            {
                 break listed;
             }
             assert!(Instant::now() < deadline, "{listed:?}");
         };
-        let [seen] = after.clear.as_slice() else {
+        let [seen] = after.plaintext_sources.as_slice() else {
             panic!("one source: {after:?}");
         };
         assert_eq!((seen.group_id, seen.source), (7, [127, 0, 0, 1].into()));
@@ -251,26 +259,26 @@ fn the_kernel_names_who_sends_in_clear_what_a_group_protects() {
 }
 
 #[test]
-fn how_many_elements_a_set_has_is_no_matter_of_its_rules() {
+fn snapshot_rules_ignore_set_element_count() {
     let rules = |size: &str| {
         let listing = format!(
             "table inet getvpn_m-1 {{\n\tset unmatched_ipv4 {{\n\t\ttype ipv4_addr . ipv4_addr\n\t\tsize {size}\n\t}}\n}}\n"
         );
-        Inspection::parse(&listing).rules
+        TableSnapshot::parse(&listing).rules
     };
     assert_eq!(rules("16\t# count 3"), rules("16"));
     assert_ne!(rules("17"), rules("16"));
 }
 
 #[test]
-fn an_inspection_tells_examples_from_rules() {
+fn snapshot_separates_samples_from_rules() {
     let listing = |elements: &str| {
         format!(
             "table inet getvpn_m-1 {{\n\tset unmatched_ipv4 {{\n\t\ttype ipv4_addr . ipv4_addr\n\t\tsize 16\n\t\tflags dynamic\n{elements}\t}}\n}}\n"
         )
     };
-    let none = Inspection::parse(&listing(""));
-    let some = Inspection::parse(&listing(
+    let none = TableSnapshot::parse(&listing(""));
+    let some = TableSnapshot::parse(&listing(
         "\t\telements = { 192.0.2.2 . 10.1.0.2,\n\t\t\t     192.0.2.9 . 10.1.0.3 }\n",
     ));
     assert_eq!(some.rules, none.rules);
@@ -287,7 +295,7 @@ fn an_inspection_tells_examples_from_rules() {
 }
 
 #[test]
-fn an_inspection_tells_rules_from_counts() {
+fn snapshot_separates_counters_from_rules() {
     let listing = |packets: u32| {
         format!(
             "table inet getvpn_m-1 {{\n\tcounter clear_outbound {{\n\t\tpackets {packets} bytes 84\n\t}}\n\n\
@@ -295,11 +303,11 @@ fn an_inspection_tells_rules_from_counts() {
         )
     };
     let (before, after) = (
-        Inspection::parse(&listing(1)),
-        Inspection::parse(&listing(7)),
+        TableSnapshot::parse(&listing(1)),
+        TableSnapshot::parse(&listing(7)),
     );
     assert_eq!(before.rules, after.rules);
     assert_eq!(after.counters.get("clear_outbound"), Some(&7));
-    let flushed = Inspection::parse("table inet getvpn_m-1 {\n}\n");
+    let flushed = TableSnapshot::parse("table inet getvpn_m-1 {\n}\n");
     assert_ne!(before.rules, flushed.rules);
 }

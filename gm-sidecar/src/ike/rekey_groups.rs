@@ -27,12 +27,12 @@ pub(super) enum GroupMembership {
     /// Joined on the main IKE socket, which uses the same port.
     Shared,
     /// Joined on a dedicated socket, which this task reads.
-    Own(JoinHandle<()>),
+    Dedicated(JoinHandle<()>),
 }
 
 impl Drop for GroupMembership {
     fn drop(&mut self) {
-        if let Self::Own(task) = self {
+        if let Self::Dedicated(task) = self {
             task.abort();
         }
     }
@@ -41,9 +41,9 @@ impl Drop for GroupMembership {
 impl RekeyGroup {
     /// Merges the groups' `(address, sources)` pairs into one entry per multicast address. Ignores
     /// sources of the other IP version.
-    pub fn collect(wanted: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
+    pub fn merge(desired: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
         let mut groups: BTreeMap<SocketAddr, BTreeSet<IpAddr>> = BTreeMap::new();
-        for (address, mut sources) in wanted {
+        for (address, mut sources) in desired {
             sources.retain(|source| source.is_ipv4() == address.is_ipv4());
             match groups.get_mut(&address) {
                 Some(known) if known.is_empty() || sources.is_empty() => known.clear(),
@@ -61,19 +61,19 @@ impl RekeyGroup {
 impl IkeSockets {
     /// Joins the `desired` multicast rekey groups on the given interface indices and leaves all
     /// other groups.
-    pub fn set_rekey_groups(&mut self, wanted: &[RekeyGroup], interfaces: &[u32]) {
-        let gone: Vec<RekeyGroup> = self
+    pub fn set_rekey_groups(&mut self, desired: &[RekeyGroup], interfaces: &[u32]) {
+        let stale: Vec<RekeyGroup> = self
             .groups
             .keys()
-            .filter(|group| !wanted.contains(group))
+            .filter(|group| !desired.contains(group))
             .cloned()
             .collect();
-        for group in gone {
+        for group in stale {
             if let Some(GroupMembership::Shared) = self.groups.remove(&group) {
-                self.with_shared(&group, interfaces, leave);
+                self.with_shared_socket(&group, interfaces, leave);
             }
         }
-        for group in wanted {
+        for group in desired {
             if self.groups.contains_key(group) {
                 continue;
             }
@@ -93,7 +93,7 @@ impl IkeSockets {
     fn join_group(&self, group: &RekeyGroup, interfaces: &[u32]) -> io::Result<GroupMembership> {
         let address = group.address;
         if address.port() == self.local_port(address) && self.socket_to(address).is_some() {
-            self.with_shared(group, interfaces, join);
+            self.with_shared_socket(group, interfaces, join);
             return Ok(GroupMembership::Shared);
         }
         let domain = Domain::for_address(address);
@@ -105,14 +105,16 @@ impl IkeSockets {
             join(&socket, group, interface)?;
         }
         let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-        Ok(GroupMembership::Own(self.read(socket, address)))
+        Ok(GroupMembership::Dedicated(
+            self.spawn_reader(socket, address),
+        ))
     }
 
-    fn with_shared(
+    fn with_shared_socket(
         &self,
         group: &RekeyGroup,
         interfaces: &[u32],
-        act: fn(&Socket, &RekeyGroup, u32) -> io::Result<()>,
+        operation: fn(&Socket, &RekeyGroup, u32) -> io::Result<()>,
     ) {
         let Some(socket) = self.socket_to(group.address) else {
             return;
@@ -122,7 +124,7 @@ impl IkeSockets {
         };
         let socket = Socket::from(socket);
         for &interface in interfaces {
-            if let Err(error) = act(&socket, group, interface) {
+            if let Err(error) = operation(&socket, group, interface) {
                 tracing::debug!(?group, interface, %error, "cannot change multicast membership");
             }
         }
@@ -158,22 +160,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_of_two_groups_is_joined_for_the_sources_of_both_or_for_all() {
+    fn merges_sources_of_groups_sharing_an_address() {
         let address: SocketAddr = "239.1.2.3:848".parse().expect("address");
-        let of = |wanted: &[&[&str]]| -> Vec<String> {
+        let merged_sources = |desired: &[&[&str]]| -> Vec<String> {
             let sources = |texts: &&[&str]| {
                 let sources = texts.iter().map(|text| text.parse().expect("address"));
                 (address, sources.collect())
             };
-            let groups = RekeyGroup::collect(wanted.iter().map(sources));
+            let groups = RekeyGroup::merge(desired.iter().map(sources));
             let [group] = groups.as_slice() else {
                 panic!("one address: {groups:?}");
             };
             group.sources.iter().map(ToString::to_string).collect()
         };
-        assert_eq!(of(&[&["10.0.0.1", "fd00::1"]]), ["10.0.0.1"]);
-        let both = of(&[&["10.0.0.2"], &["10.0.0.1"]]);
+        assert_eq!(merged_sources(&[&["10.0.0.1", "fd00::1"]]), ["10.0.0.1"]);
+        let both = merged_sources(&[&["10.0.0.2"], &["10.0.0.1"]]);
         assert_eq!(both, ["10.0.0.1", "10.0.0.2"]);
-        assert!(of(&[&["10.0.0.2"], &[], &["10.0.0.1"]]).is_empty());
+        assert!(merged_sources(&[&["10.0.0.2"], &[], &["10.0.0.1"]]).is_empty());
     }
 }

@@ -14,7 +14,7 @@ use crate::netlink::receive;
 
 /// Conntrack tuple for one direction of a connection. Fields that the kernel omits are `None`.
 #[derive(Default)]
-pub(crate) struct Packets {
+pub(crate) struct ConntrackTuple {
     pub(crate) protocol: Option<Protocol>,
     pub(crate) source: Option<IpAddr>,
     pub(crate) destination: Option<IpAddr>,
@@ -24,41 +24,43 @@ pub(crate) struct Packets {
     pub(crate) seen: bool,
 }
 
-impl Packets {
-    pub(super) fn read(tuples: &[Tuple]) -> Self {
-        let mut packets = Self::default();
+impl ConntrackTuple {
+    pub(super) fn parse(tuples: &[Tuple]) -> Self {
+        let mut parsed = Self::default();
         for tuple in tuples {
             match tuple {
                 Tuple::Ip(parts) => parts.iter().for_each(|part| match *part {
-                    IPTuple::SourceAddress(address) => packets.source = Some(address),
-                    IPTuple::DestinationAddress(address) => packets.destination = Some(address),
+                    IPTuple::SourceAddress(address) => parsed.source = Some(address),
+                    IPTuple::DestinationAddress(address) => parsed.destination = Some(address),
                     _ => {}
                 }),
                 Tuple::Proto(parts) => parts.iter().for_each(|part| match *part {
-                    ProtoTuple::Protocol(number) => packets.protocol = Some(number),
-                    ProtoTuple::SourcePort(port) => packets.source_port = Some(port),
-                    ProtoTuple::DestinationPort(port) => packets.destination_port = Some(port),
+                    ProtoTuple::Protocol(number) => parsed.protocol = Some(number),
+                    ProtoTuple::SourcePort(port) => parsed.source_port = Some(port),
+                    ProtoTuple::DestinationPort(port) => parsed.destination_port = Some(port),
                     _ => {}
                 }),
                 _ => {}
             }
         }
-        packets
+        parsed
     }
 }
 
 /// Deletes every conntrack entry for which `is_stale(original, reply)` is true. Returns the number
 /// of matching entries.
-pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Result<usize> {
+pub(crate) fn delete_matching(
+    is_stale: impl Fn(&ConntrackTuple, &ConntrackTuple) -> bool,
+) -> io::Result<usize> {
     let socket = connect()?;
-    let all = ConntrackMessage::Get(Vec::new());
-    send(&socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP)?;
+    let dump = ConntrackMessage::Get(Vec::new());
+    send(&socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
     let mut stale = Vec::new();
     receive(&socket, |message| {
-        if let Some((original, reply)) = directions(message)
-            && let sent = Packets::read(&original)
-            && let Some(source) = sent.source
-            && is_stale(&sent, &reply)
+        if let Some((original, reply)) = parse_tuples(message)
+            && let original_tuple = ConntrackTuple::parse(&original)
+            && let Some(source) = original_tuple.source
+            && is_stale(&original_tuple, &reply)
         {
             stale.push((source, original));
         }
@@ -77,7 +79,7 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
 }
 
 /// Extracts the raw original tuple and the parsed reply tuple from a conntrack message.
-fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Packets)> {
+fn parse_tuples(message: NetfilterMessage) -> Option<(Vec<Tuple>, ConntrackTuple)> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;
     };
@@ -85,12 +87,14 @@ fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Packets)> {
     for attribute in attributes {
         match attribute {
             ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(Packets::read(&tuples)),
+            ConntrackAttribute::CtaTupleReply(tuples) => {
+                reply = Some(ConntrackTuple::parse(&tuples))
+            }
             ConntrackAttribute::CtaStatus(status) => seen = status.contains(Status::SeenReply),
             _ => {}
         }
     }
-    Some((original?, Packets { seen, ..reply? }))
+    Some((original?, ConntrackTuple { seen, ..reply? }))
 }
 
 pub(super) fn family(address: IpAddr) -> NetfilterProtoFamily {

@@ -22,7 +22,7 @@ use netlink_sys::Socket;
 use crate::netlink;
 
 /// Subsystem ID in the begin and end messages of an nftables batch.
-const NFTABLES: u16 = 10;
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
 /// One component of a concatenated nftables key or value.
 #[derive(Clone, Copy)]
@@ -87,10 +87,10 @@ impl Batch {
         let mut text = String::new();
         for same in self.0.chunk_by(|a, b| a.set == b.set) {
             let elements = same.iter().filter_map(|it| {
-                let key = joined(&it.key);
+                let key = format_fields(&it.key);
                 Some(match it.value.as_ref()? {
                     Value::None => key,
-                    Value::Fields(fields) => format!("{key} : {}", joined(fields)),
+                    Value::Fields(fields) => format!("{key} : {}", format_fields(fields)),
                     Value::Goto(chain) => format!("{key} : goto {chain}"),
                 })
             });
@@ -113,13 +113,13 @@ impl fmt::Display for Field {
     }
 }
 
-fn joined(fields: &[Field]) -> String {
+fn format_fields(fields: &[Field]) -> String {
     let fields: Vec<String> = fields.iter().map(Field::to_string).collect();
     fields.join(" . ")
 }
 
 /// Encodes fields in the nftables register layout, where each field is aligned to four bytes.
-fn encoded(fields: &[Field]) -> DataAttribute {
+fn encode_fields(fields: &[Field]) -> DataAttribute {
     let mut bytes = Vec::new();
     for field in fields {
         match *field {
@@ -139,13 +139,13 @@ impl Operation {
         let deletes = self.value.is_none();
         let data = match self.value {
             None | Some(Value::None) => None,
-            Some(Value::Fields(fields)) => Some(encoded(&fields)),
+            Some(Value::Fields(fields)) => Some(encode_fields(&fields)),
             Some(Value::Goto(chain)) => Some(DataAttribute::Verdict(vec![
                 VerdictAttribute::Code(Verdict::Goto),
                 VerdictAttribute::Chain(chain),
             ])),
         };
-        let mut element = vec![SetElementAttribute::Key(encoded(&self.key))];
+        let mut element = vec![SetElementAttribute::Key(encode_fields(&self.key))];
         element.extend(data.map(SetElementAttribute::Data));
         let attributes = vec![
             SetElementList::Table(table.to_owned()),
@@ -175,7 +175,8 @@ impl Writer {
             return Ok(());
         };
         let control = |message| {
-            let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+            let header =
+                NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFNL_SUBSYS_NFTABLES);
             netlink::encode(NetfilterMessage::new(header, message), 0)
         };
         let mut bytes = control(ControlMessage::BatchBegin);
@@ -233,15 +234,15 @@ fn decode(element: ListAttribute<SetElementAttribute>) -> Option<(Vec<u8>, Durat
     let ListAttribute::Element(attributes) = element else {
         return None;
     };
-    let (mut key, mut left) = (None, None);
+    let (mut key, mut expires_in) = (None, None);
     for attribute in attributes {
         match attribute {
             SetElementAttribute::Key(DataAttribute::Value(bytes)) => key = Some(bytes),
             SetElementAttribute::Expiration(milliseconds) => {
-                left = Some(Duration::from_millis(milliseconds))
+                expires_in = Some(Duration::from_millis(milliseconds))
             }
             _ => {}
         }
     }
-    key.zip(left)
+    key.zip(expires_in)
 }

@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::{Packets, family};
+use super::conntrack::{ConntrackTuple, family};
 use crate::netlink::receive;
 
 // From `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
@@ -61,10 +61,10 @@ impl Connection {
     }
 
     fn decode(tuples: &[Tuple]) -> Option<Self> {
-        let packets = Packets::read(tuples);
+        let tuple = ConntrackTuple::parse(tuples);
         Some(Self {
-            source: (packets.source?, packets.source_port?).into(),
-            destination: (packets.destination?, packets.destination_port?).into(),
+            source: (tuple.source?, tuple.source_port?).into(),
+            destination: (tuple.destination?, tuple.destination_port?).into(),
         })
     }
 }
@@ -124,9 +124,9 @@ impl Entry {
 
 /// Handle to the conntrack table of the network namespace in which it was opened. Lookups match
 /// either direction of a connection.
-pub(crate) struct Tracked(Socket);
+pub(crate) struct ConntrackTable(Socket);
 
-impl Tracked {
+impl ConntrackTable {
     pub(crate) fn open() -> io::Result<Self> {
         super::connect().map(Self)
     }
@@ -141,9 +141,14 @@ impl Tracked {
     }
 
     /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
-    pub(crate) fn accept_gaps(&self, connection: Connection) -> io::Result<()> {
-        self.request(ConntrackMessage::New, connection, vec![liberal(None)], 0)
-            .map(drop)
+    pub(crate) fn disable_window_check(&self, connection: Connection) -> io::Result<()> {
+        self.request(
+            ConntrackMessage::New,
+            connection,
+            vec![be_liberal_attribute(None)],
+            0,
+        )
+        .map(drop)
     }
 
     /// Inserts an established entry that translates `original` to `translated`. If the two differ,
@@ -153,11 +158,11 @@ impl Tracked {
             Attribute::CtaTupleReply(original.reversed().encode()),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
             Attribute::CtaTimeout(TIMEOUT_SECONDS),
-            liberal(Some(TCP_CONNTRACK_ESTABLISHED)),
+            be_liberal_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
         ];
         if translated != original {
-            attributes.push(nat(CTA_NAT_SRC, translated.source));
-            attributes.push(nat(CTA_NAT_DST, translated.destination));
+            attributes.push(nat_attribute(CTA_NAT_SRC, translated.source));
+            attributes.push(nat_attribute(CTA_NAT_DST, translated.destination));
         }
         self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE)
             .map(drop)
@@ -192,7 +197,7 @@ impl Tracked {
     }
 }
 
-fn liberal(state: Option<u8>) -> Attribute {
+fn be_liberal_attribute(state: Option<u8>) -> Attribute {
     // Each attribute has the flags and their mask.
     let flags =
         |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
@@ -204,7 +209,7 @@ fn liberal(state: Option<u8>) -> Attribute {
     Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
 }
 
-fn nat(kind: u16, to: SocketAddr) -> Attribute {
+fn nat_attribute(kind: u16, to: SocketAddr) -> Attribute {
     let nested = |kind: u16, parts: &[DefaultNla]| {
         let mut bytes = vec![0; parts.buffer_len()];
         parts.emit(&mut bytes);

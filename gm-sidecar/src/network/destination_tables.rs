@@ -13,19 +13,19 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::known_sources;
-use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, everything};
+use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, default_prefix};
 
 /// Parity of the routing table IDs that a plan uses. Successive plans alternate, so a table is
 /// never modified while in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum TableParity {
     #[default]
     Even,
     Odd,
 }
 
-impl Turn {
-    pub(super) fn next(self) -> Self {
+impl TableParity {
+    pub(super) fn flipped(self) -> Self {
         match self {
             Self::Even => Self::Odd,
             Self::Odd => Self::Even,
@@ -37,34 +37,39 @@ impl RoutingPlan {
     /// Replaces long runs of rules with routing tables. `tunnel` is the table that routes into the
     /// TUN device. `tunnel + 1` is reserved, and new tables get higher IDs. `has_later_rules` means
     /// that third-party rules follow ours, so packets for the main table must not fall through.
-    pub(super) fn in_tables(mut self, tunnel: u32, turn: Turn, has_later_rules: bool) -> Self {
-        let first = tunnel.saturating_add(2 + turn as u32);
+    pub(super) fn compact(
+        mut self,
+        tunnel: u32,
+        parity: TableParity,
+        has_later_rules: bool,
+    ) -> Self {
+        let first = tunnel.saturating_add(2 + parity as u32);
         let mut tables = (first..).step_by(2);
         let (list, by_source) = (
             std::mem::take(&mut self.rules),
             std::mem::take(&mut self.by_source),
         );
-        let mut gathered = Vec::new();
+        let mut compacted = Vec::new();
         for family in [Family::V4, Family::V6] {
-            let mut in_tables = |list: &[Rule]| {
+            let mut compact_family = |list: &[Rule]| {
                 let of_family = list.iter().filter(|rule| rule.family == family);
                 let list = of_family.cloned().collect();
-                self.shorten(list, tunnel, &mut tables, has_later_rules)
+                self.compact_rules(list, tunnel, &mut tables, has_later_rules)
             };
-            let known = in_tables(&by_source);
+            let known = compact_family(&by_source);
             // If there is a list for known sources, packets with a source never reach the other
             // list, so omit that list's source rules.
-            let meets = |rule: &&Rule| known.is_empty() || rule.source.is_none();
-            let list: Vec<Rule> = list.iter().filter(meets).cloned().collect();
-            let unknown = in_tables(&list);
-            gathered.extend(known_sources::join(
+            let is_reachable = |rule: &&Rule| known.is_empty() || rule.source.is_none();
+            let list: Vec<Rule> = list.iter().filter(is_reachable).cloned().collect();
+            let unknown = compact_family(&list);
+            compacted.extend(known_sources::join(
                 family,
                 unknown,
                 known,
                 self.translated_mark,
             ));
         }
-        self.rules = gathered;
+        self.rules = compacted;
         if self.rules.iter().all(|rule| rule.table != tunnel) {
             self.routes.retain(|route| route.table != tunnel);
         }
@@ -73,7 +78,7 @@ impl RoutingPlan {
 
     /// Compacts the rules of one IP version. Each run of rules that match only addresses and share
     /// a source becomes a table.
-    fn shorten(
+    fn compact_rules(
         &mut self,
         mut list: Vec<Rule>,
         tunnel: u32,
@@ -82,69 +87,69 @@ impl RoutingPlan {
     ) -> Vec<Rule> {
         // Adjacent rules with the same table can be reordered. Rules that continue the previous run
         // go first. Other mergeable rules go last, where the following rules may extend their run.
-        let mut open = None;
-        let mut left = list.len();
+        let mut previous_source = None;
+        let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
-            let mut alike: HashMap<Option<IpNet>, usize> = HashMap::new();
-            for source in same.iter().filter_map(|rule| rule.gathers(tunnel)) {
-                *alike.entry(source).or_default() += 1;
+            let mut same_source: HashMap<Option<IpNet>, usize> = HashMap::new();
+            for source in same.iter().filter_map(|rule| rule.merge_key(tunnel)) {
+                *same_source.entry(source).or_default() += 1;
             }
-            left -= same.len();
+            remaining -= same.len();
             let all = same.len();
             same.sort_by_cached_key(|rule| {
-                let source = rule.gathers(tunnel);
-                let count = source.and_then(|source| alike.get(&source).copied());
-                let place = match count {
-                    Some(_) if source == open => 0,
+                let source = rule.merge_key(tunnel);
+                let count = source.and_then(|source| same_source.get(&source).copied());
+                let rank = match count {
+                    Some(_) if source == previous_source => 0,
                     // No rules follow, so put the most common source first.
-                    _ if left == 0 => 1 + all - count.unwrap_or(0),
+                    _ if remaining == 0 => 1 + all - count.unwrap_or(0),
                     _ => 1 + count.unwrap_or(0),
                 };
-                (place, source)
+                (rank, source)
             });
-            open = same.last().and_then(|rule| rule.gathers(tunnel));
+            previous_source = same.last().and_then(|rule| rule.merge_key(tunnel));
         }
-        let mut shortened = Vec::new();
+        let mut compacted = Vec::new();
         let mut rest = list.as_slice();
         while let Some(first) = rest.first() {
-            let source = first.gathers(tunnel);
-            let alike = rest
+            let source = first.merge_key(tunnel);
+            let same_source = rest
                 .iter()
-                .take_while(|rule| source.is_some() && rule.gathers(tunnel) == source);
-            let (run, after) = rest.split_at(alike.count().max(1));
-            let taken_later = |network: IpNet| {
+                .take_while(|rule| source.is_some() && rule.merge_key(tunnel) == source);
+            let (run, after) = rest.split_at(same_source.count().max(1));
+            let matched_later = |network: IpNet| {
                 has_later_rules
                     || after
                         .iter()
-                        .any(|rule| rule.table == tunnel && rule.concerns(network))
+                        .any(|rule| rule.table == tunnel && rule.overlaps(network))
             };
             if run.len() > 1
                 && let Some(table) = tables.next()
             {
-                shortened.extend(self.gather(run, tunnel, table, taken_later));
+                compacted.extend(self.merge_into_table(run, tunnel, table, matched_later));
             } else {
-                shortened.extend_from_slice(run);
+                compacted.extend_from_slice(run);
             }
             rest = after;
         }
-        shortened
+        compacted
     }
 
     /// Converts the rules in `run` into routes in `table` and returns the rules that are still
     /// needed. Plaintext destinations fall through with a `throw` route, and keep their own rule
     /// only if a later rule could capture them.
-    fn gather(
+    fn merge_into_table(
         &mut self,
         run: &[Rule],
         tunnel: u32,
         table: u32,
-        taken_later: impl Fn(IpNet) -> bool,
+        matched_later: impl Fn(IpNet) -> bool,
     ) -> Vec<Rule> {
         let into_table = |rule: &Rule| Rule {
             source: rule.source,
             ..Rule::new(rule.family, table)
         };
-        let mut left: Vec<Rule> = run.first().map(into_table).into_iter().collect();
+        let mut remaining: Vec<Rule> = run.first().map(into_table).into_iter().collect();
         let sources: HashMap<IpNet, Option<IpAddr>> = self
             .routes
             .iter()
@@ -154,8 +159,11 @@ impl RoutingPlan {
         let mut decided = HashSet::new();
         for rule in run {
             let destination = rule.network();
-            let around = std::iter::successors(Some(destination), IpNet::supernet);
-            if around.into_iter().any(|network| decided.contains(&network)) {
+            let supernets = std::iter::successors(Some(destination), IpNet::supernet);
+            if supernets
+                .into_iter()
+                .any(|network| decided.contains(&network))
+            {
                 continue;
             }
             decided.insert(destination);
@@ -171,21 +179,21 @@ impl RoutingPlan {
             self.routes.push(Route {
                 table,
                 destination,
-                kind: RouteKind::NextRule,
+                kind: RouteKind::Throw,
                 preferred_source: None,
             });
-            if taken_later(destination) {
-                left.push(rule.clone());
+            if matched_later(destination) {
+                remaining.push(rule.clone());
             }
         }
-        left
+        remaining
     }
 }
 
 impl Rule {
     /// Returns the rule's source if the rule can be merged into a table. Such a rule matches only
     /// addresses and selects the `tunnel` or the main table.
-    fn gathers(&self, tunnel: u32) -> Option<Option<IpNet>> {
+    fn merge_key(&self, tunnel: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,
             destination: self.destination,
@@ -195,11 +203,12 @@ impl Rule {
     }
 
     fn network(&self) -> IpNet {
-        self.destination.unwrap_or_else(|| everything(self.family))
+        self.destination
+            .unwrap_or_else(|| default_prefix(self.family))
     }
 
     /// Returns whether the rule's destination overlaps `network`.
-    fn concerns(&self, network: IpNet) -> bool {
+    fn overlaps(&self, network: IpNet) -> bool {
         self.network().contains(&network) || network.contains(&self.network())
     }
 }
@@ -232,7 +241,9 @@ mod tests {
             .filter(|rule| rule.table == TUNNEL)
             .map(|rule| Route {
                 table: TUNNEL,
-                destination: rule.destination.unwrap_or_else(|| everything(Family::V4)),
+                destination: rule
+                    .destination
+                    .unwrap_or_else(|| default_prefix(Family::V4)),
                 kind: RouteKind::Tunnel,
                 preferred_source: None,
             })
@@ -245,11 +256,11 @@ mod tests {
     }
 
     /// Simulates the kernel's route lookup and returns whether the packet enters the TUN device.
-    fn enters(plan: &RoutingPlan, destination: IpAddr, protocol: u8) -> bool {
+    fn routes_to_tun(plan: &RoutingPlan, destination: IpAddr, protocol: u8) -> bool {
         let matching = plan.rules.iter().filter(|rule| {
             rule.destination
                 .is_none_or(|network| network.contains(&destination))
-                && rule.protocol.is_none_or(|wanted| wanted == protocol)
+                && rule.protocol.is_none_or(|expected| expected == protocol)
         });
         for rule in matching {
             let route = plan
@@ -270,7 +281,7 @@ mod tests {
 
     /// Checks every list of four rules over four destinations, with and without a protocol match.
     #[test]
-    fn a_packet_goes_where_the_list_sends_it() {
+    fn compaction_preserves_routing_decisions() {
         let rules: Vec<Rule> = NETWORKS
             .into_iter()
             .flat_map(|network| {
@@ -294,12 +305,12 @@ mod tests {
         }
         for list in lists {
             let before = plan(list);
-            let after = before.clone().in_tables(TUNNEL, Turn::Even, false);
+            let after = before.clone().compact(TUNNEL, TableParity::Even, false);
             for destination in DESTINATIONS.map(|text| text.parse().expect("address")) {
                 for protocol in [TCP, 17] {
                     assert_eq!(
-                        enters(&after, destination, protocol),
-                        enters(&before, destination, protocol),
+                        routes_to_tun(&after, destination, protocol),
+                        routes_to_tun(&before, destination, protocol),
                         "{destination}, protocol {protocol}: {before:?} became {after:?}"
                     );
                 }
@@ -317,15 +328,15 @@ mod tests {
             .zip([MAIN_TABLE, TUNNEL].into_iter().cycle())
             .map(|(network, table)| rule(Some(network), None, table))
             .collect();
-        let [even, odd] = [Turn::Even, Turn::Even.next()]
-            .map(|turn| plan(list.clone()).in_tables(TUNNEL, turn, false));
+        let [even, odd] = [TableParity::Even, TableParity::Even.flipped()]
+            .map(|parity| plan(list.clone()).compact(TUNNEL, parity, false));
         assert_eq!((even.rules.len(), even.routes.len()), (1, 1000));
         assert_ne!(even.rules[0].table, odd.rules[0].table);
         assert!(even.rules[0].table > TUNNEL + 1 && odd.rules[0].table > TUNNEL + 1);
     }
 
     #[test]
-    fn the_way_back_of_each_rule_does_not_keep_a_list_apart() {
+    fn interleaved_reverse_rules_do_not_prevent_merging() {
         let list: Vec<Rule> = ["10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16"]
             .into_iter()
             .flat_map(|network| {
@@ -336,13 +347,13 @@ mod tests {
                 [rule(Some(network), None, TUNNEL), back]
             })
             .collect();
-        let rules = plan(list).in_tables(TUNNEL, Turn::Even, false).rules;
+        let rules = plan(list).compact(TUNNEL, TableParity::Even, false).rules;
         assert_eq!(rules.iter().filter(|rule| rule.source.is_none()).count(), 1);
         assert_eq!(rules.len(), 4);
     }
 
     #[test]
-    fn what_is_clear_and_what_is_protected_share_a_table_whatever_stands_between() {
+    fn plaintext_and_protected_rules_merge_across_protocol_rules() {
         let ssh = rule(None, Some(TCP), MAIN_TABLE);
         let list = vec![
             ssh.clone(),
@@ -350,27 +361,30 @@ mod tests {
             ssh,
             rule(None, None, TUNNEL),
         ];
-        let planned = plan(list).in_tables(TUNNEL, Turn::Even, false);
+        let planned = plan(list).compact(TUNNEL, TableParity::Even, false);
         let tables: Vec<u32> = planned.rules.iter().map(|rule| rule.table).collect();
         assert_eq!(tables, [MAIN_TABLE, MAIN_TABLE, TUNNEL + 2]);
     }
 
     #[test]
-    fn rules_of_others_get_nothing_that_the_list_sends_to_the_main_table() {
+    fn plaintext_does_not_fall_through_to_third_party_rules() {
         let list = [Some("10.1.0.0/16"), Some("10.2.0.0/16")];
-        let clear = list.map(|network| rule(network, None, MAIN_TABLE));
+        let plaintext = list.map(|network| rule(network, None, MAIN_TABLE));
         let rules = |has_later_rules| {
-            plan(clear.to_vec())
-                .in_tables(TUNNEL, Turn::Even, has_later_rules)
+            plan(plaintext.to_vec())
+                .compact(TUNNEL, TableParity::Even, has_later_rules)
                 .rules
         };
         assert_eq!(rules(false).len(), 1);
-        assert_eq!(rules(true)[1..], clear);
+        assert_eq!(rules(true)[1..], plaintext);
     }
 
     #[test]
-    fn a_single_rule_stays_as_it_is() {
+    fn single_rule_is_unchanged() {
         let before = plan(vec![rule(None, None, TUNNEL)]);
-        assert_eq!(before.clone().in_tables(TUNNEL, Turn::Even, false), before);
+        assert_eq!(
+            before.clone().compact(TUNNEL, TableParity::Even, false),
+            before
+        );
     }
 }

@@ -8,53 +8,53 @@ use ipnet::IpNet;
 
 /// A main-table route, classified by its egress interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct EgressRoute {
     pub(super) network: IpNet,
     /// Route metric. Of several routes to one network, the lowest metric wins.
     pub(super) metric: u32,
     /// Whether the route's egress interface is unprotected.
-    pub(super) elsewhere: bool,
+    pub(super) unprotected: bool,
 }
 
 /// Prefixes at which egress switches between protected and unprotected interfaces. Each prefix
 /// precedes its subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ways {
-    turns: Vec<(IpNet, bool)>,
+pub(super) struct EgressMap {
+    boundaries: Vec<(IpNet, bool)>,
 }
 
-impl Ways {
-    pub(super) fn new(mut routes: Vec<Way>) -> Self {
+impl EgressMap {
+    pub(super) fn new(mut routes: Vec<EgressRoute>) -> Self {
         // Sorting puts each prefix before its subnets.
-        routes.sort_unstable_by_key(|way| (way.network, way.metric));
-        routes.dedup_by_key(|way| way.network);
-        let mut around: Vec<Way> = Vec::new();
-        let mut turns = Vec::new();
-        for way in routes {
-            while around
+        routes.sort_unstable_by_key(|route| (route.network, route.metric));
+        routes.dedup_by_key(|route| route.network);
+        let mut enclosing: Vec<EgressRoute> = Vec::new();
+        let mut boundaries = Vec::new();
+        for route in routes {
+            while enclosing
                 .last()
-                .is_some_and(|outer| !outer.network.contains(&way.network))
+                .is_some_and(|outer| !outer.network.contains(&route.network))
             {
-                around.pop();
+                enclosing.pop();
             }
-            if way.elsewhere != around.last().is_some_and(|outer| outer.elsewhere) {
-                turns.push((way.network, way.elsewhere));
+            if route.unprotected != enclosing.last().is_some_and(|outer| outer.unprotected) {
+                boundaries.push((route.network, route.unprotected));
             }
-            around.push(way);
+            enclosing.push(route);
         }
-        Self { turns }
+        Self { boundaries }
     }
 
     /// Returns `network`, followed by its subnets whose egress differs. Each prefix is paired with
     /// whether its egress interface is unprotected.
-    pub(super) fn inside(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
-        let around = |(other, _): &&(IpNet, bool)| other.contains(&network);
-        let whole = self.turns.iter().rfind(around);
+    pub(super) fn classify(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
+        let enclosing = |(other, _): &&(IpNet, bool)| other.contains(&network);
+        let whole = self.boundaries.iter().rfind(enclosing);
         let parts = self
-            .turns
+            .boundaries
             .iter()
             .filter(move |(other, _)| *other != network && network.contains(other));
-        std::iter::once((network, whole.is_some_and(|(_, elsewhere)| *elsewhere)))
+        std::iter::once((network, whole.is_some_and(|(_, unprotected)| *unprotected)))
             .chain(parts.copied())
     }
 }
@@ -67,18 +67,20 @@ mod tests {
         text.parse().expect("a network")
     }
 
-    fn ways(routes: &[(&str, u32, bool)]) -> Ways {
-        let routes = routes.iter().map(|(text, metric, elsewhere)| Way {
-            network: network(text),
-            metric: *metric,
-            elsewhere: *elsewhere,
-        });
-        Ways::new(routes.collect())
+    fn egress_map(routes: &[(&str, u32, bool)]) -> EgressMap {
+        let routes = routes
+            .iter()
+            .map(|(text, metric, unprotected)| EgressRoute {
+                network: network(text),
+                metric: *metric,
+                unprotected: *unprotected,
+            });
+        EgressMap::new(routes.collect())
     }
 
     #[test]
-    fn only_networks_at_which_the_way_changes_are_kept() {
-        let known = ways(&[
+    fn keeps_only_prefixes_where_egress_changes() {
+        let map = egress_map(&[
             ("10.9.0.0/16", 0, false),
             ("0.0.0.0/0", 100, false),
             ("0.0.0.0/0", 600, true),
@@ -86,7 +88,7 @@ mod tests {
             ("10.7.8.0/24", 0, true),
             ("10.7.9.0/24", 0, false),
         ]);
-        let inside = |text| known.inside(network(text)).collect::<Vec<_>>();
+        let inside = |text| map.classify(network(text)).collect::<Vec<_>>();
         assert_eq!(
             inside("10.0.0.0/8"),
             [
@@ -101,9 +103,9 @@ mod tests {
     }
 
     #[test]
-    fn a_default_route_says_where_everything_else_is() {
-        let known = ways(&[("0.0.0.0/0", 0, true), ("10.9.0.0/16", 0, false)]);
-        let all: Vec<_> = known.inside(network("10.0.0.0/8")).collect();
+    fn default_route_classifies_remaining_prefixes() {
+        let map = egress_map(&[("0.0.0.0/0", 0, true), ("10.9.0.0/16", 0, false)]);
+        let all: Vec<_> = map.classify(network("10.0.0.0/8")).collect();
         assert_eq!(
             all,
             [

@@ -1,6 +1,6 @@
 //! Routing and interface errors.
 
-use super::BANK;
+use super::RULES_PER_BANK;
 
 /// Error changing routes or routing rules, or validating an interface.
 #[derive(Debug, thiserror::Error)]
@@ -13,14 +13,14 @@ pub enum NetworkError {
     )]
     Forbidden { action: String },
     #[error("routing: the kernel refused to {action}: {cause}")]
-    Refused { action: String, cause: String },
+    Rejected { action: String, cause: String },
     #[error("interfaces: there is no interface `{0}`; specify an interface listed by `ip link`")]
     NoInterface(String),
     #[error(
         "interfaces: `{interface}` is a tunnel that encrypts by itself ({kind}), and its packets \
          would be encrypted twice; specify the underlying interface instead"
     )]
-    Encrypting {
+    EncryptingTunnel {
         interface: String,
         /// Link type, as shown by `ip -details link`.
         kind: String,
@@ -50,7 +50,7 @@ pub enum NetworkError {
     )]
     DeviceGone(String),
     #[error(
-        "routing: the policy needs {0} routing rules, more than {BANK}; summarise its networks"
+        "routing: the policy needs {0} routing rules, more than {RULES_PER_BANK}; summarise its networks"
     )]
     TooManyRules(usize),
 }

@@ -10,68 +10,71 @@ use crate::netlink;
 
 /// Netlink multicast groups for links and for IPv4 and IPv6 addresses, routes, rules and netconf
 /// (`RTNLGRP_*` in `linux/rtnetlink.h`).
-const GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
+const RTNETLINK_GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
 /// Rate limit under constant route churn, as with a full Internet table: network checks use at most
 /// `1 / CPU_SHARE_DIVISOR` of the time.
-const SHARE: u32 = 20;
+const CPU_SHARE_DIVISOR: u32 = 20;
 /// Burst allowance of the rate limit, so that a few changes in quick succession are handled without
 /// delay.
-const AHEAD: Duration = Duration::from_secs(2);
+const BURST_ALLOWANCE: Duration = Duration::from_secs(2);
 
 /// Rate-limited notifications that the network configuration must be rechecked.
 pub struct NetworkEvents {
     socket: TokioSocket,
     /// Scheduled time of the next check, if an event is pending.
-    due: Option<Instant>,
+    check_at: Option<Instant>,
     /// Time at which the rate limit's budget is fully replenished.
-    paid: Instant,
+    replenished_at: Instant,
 }
 
 impl NetworkEvents {
     /// Subscribes to rtnetlink events. Requires a tokio runtime.
-    pub fn listen() -> io::Result<Self> {
+    pub fn subscribe() -> io::Result<Self> {
         Ok(Self {
-            socket: netlink::subscribe(NETLINK_ROUTE, &GROUPS)?,
-            due: None,
-            paid: Instant::now(),
+            socket: netlink::subscribe(NETLINK_ROUTE, &RTNETLINK_GROUPS)?,
+            check_at: None,
+            replenished_at: Instant::now(),
         })
     }
 
     /// Waits until the network has changed and the rate limit allows a check. Cancel-safe. Fails if
     /// the netlink socket is no longer usable.
-    pub async fn due(&mut self) -> io::Result<()> {
-        if self.due.is_none() {
-            is_news(self.socket.recv_from_full().await.map(drop))?;
-            self.due = Some(self.next());
+    pub async fn changed(&mut self) -> io::Result<()> {
+        if self.check_at.is_none() {
+            ignore_overflow(self.socket.recv_from_full().await.map(drop))?;
+            self.check_at = Some(self.next_check_at());
         }
-        if let Some(due) = self.due {
+        if let Some(due) = self.check_at {
             tokio::time::sleep_until(due.into()).await;
         }
         // Discard events that arrived while sleeping, because the upcoming check covers them.
-        self.rest()?;
-        self.due = None;
+        self.drain()?;
+        self.check_at = None;
         Ok(())
     }
 
     /// Charges the CPU time of a check to the rate limit.
-    pub fn looked(&mut self, took: Duration) {
-        self.paid = self.paid.max(Instant::now()) + took.saturating_mul(SHARE);
+    pub fn record_check(&mut self, cpu_time: Duration) {
+        self.replenished_at =
+            self.replenished_at.max(Instant::now()) + cpu_time.saturating_mul(CPU_SHARE_DIVISOR);
     }
 
     /// Returns the earliest time at which the next check may start.
-    fn next(&self) -> Instant {
-        self.paid.checked_sub(AHEAD).unwrap_or(self.paid)
+    fn next_check_at(&self) -> Instant {
+        self.replenished_at
+            .checked_sub(BURST_ALLOWANCE)
+            .unwrap_or(self.replenished_at)
     }
 
     /// Discards all pending events and returns whether there were any.
-    fn rest(&self) -> io::Result<bool> {
+    fn drain(&self) -> io::Result<bool> {
         let mut any = false;
         loop {
             match self.socket.socket_ref().recv_from_full().map(drop) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(any),
                 received => {
-                    is_news(received)?;
+                    ignore_overflow(received)?;
                     any = true;
                 }
             }
@@ -80,7 +83,7 @@ impl NetworkEvents {
 }
 
 /// Treats a socket buffer overflow (`ENOBUFS`) as a received event.
-fn is_news(received: io::Result<()>) -> io::Result<()> {
+fn ignore_overflow(received: io::Result<()>) -> io::Result<()> {
     match received {
         Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(()),
         other => other,
@@ -90,20 +93,20 @@ fn is_news(received: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_netns::{in_own_network, ip};
+    use crate::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]
-    fn every_change_that_matters_is_told_and_nothing_else() {
-        in_own_network(|| {
+    fn reports_only_relevant_changes() {
+        in_new_netns(|| {
             let runtime = crate::test_netns::runtime();
             runtime.block_on(async {
                 ip("link add eth0 type veth peer name far");
                 ip("link set far up");
                 ip("link set eth0 up");
-                let mut events = NetworkEvents::listen().expect("a socket");
+                let mut events = NetworkEvents::subscribe().expect("a socket");
                 // The kernel sends the event before `ip` exits, so there is no need to wait.
-                for words in [
+                for command in [
                     "link set eth0 mtu 1400",
                     "address add 192.0.2.1/24 dev eth0",
                     "address add 2001:db8::1/64 dev eth0 nodad",
@@ -112,30 +115,30 @@ mod tests {
                     "rule add to 198.51.100.0/24 lookup 9 pref 99",
                     "-6 rule add to 2001:db8:7::/64 lookup 9 pref 99",
                 ] {
-                    ip(words);
-                    assert!(events.rest().expect("a socket"), "{words}");
+                    ip(command);
+                    assert!(events.drain().expect("a socket"), "{command}");
                 }
-                for switch in ["rp_filter", "forwarding"] {
-                    let path = format!("/proc/sys/net/ipv4/conf/eth0/{switch}");
+                for sysctl in ["rp_filter", "forwarding"] {
+                    let path = format!("/proc/sys/net/ipv4/conf/eth0/{sysctl}");
                     std::fs::write(path, "1").expect("write sysctl");
-                    assert!(events.rest().expect("a socket"), "{switch}");
+                    assert!(events.drain().expect("a socket"), "{sysctl}");
                 }
                 ip("route show");
                 ip("neighbour add 192.0.2.9 lladdr 02:00:00:00:00:01 dev eth0");
-                assert!(!events.rest().expect("a socket"));
+                assert!(!events.drain().expect("a socket"));
                 ip("rule delete pref 99");
-                events.due().await.expect("a socket");
-                assert!(!events.rest().expect("a socket"));
+                events.changed().await.expect("a socket");
+                assert!(!events.drain().expect("a socket"));
 
                 for _ in 0..5 {
-                    events.looked(Duration::from_millis(1));
+                    events.record_check(Duration::from_millis(1));
                     assert!(
-                        events.next() <= Instant::now(),
+                        events.next_check_at() <= Instant::now(),
                         "short checks are not delayed"
                     );
                 }
-                events.looked(Duration::from_secs(60));
-                assert!(events.next() > Instant::now() + Duration::from_secs(600));
+                events.record_check(Duration::from_secs(60));
+                assert!(events.next_check_at() > Instant::now() + Duration::from_secs(600));
             });
         });
     }

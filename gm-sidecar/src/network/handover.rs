@@ -3,34 +3,34 @@
 use serde::{Deserialize, Serialize};
 
 use super::Network;
-use super::destination_tables::Turn;
+use super::destination_tables::TableParity;
 
 /// The rule preference range and table parity in use. The serialized form is exchanged between
 /// versions during a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Position {
+pub struct RoutingSlots {
     first_preference: u32,
     odd_tables: bool,
 }
 
 impl Network {
-    pub fn position(&self) -> Position {
-        Position {
+    pub fn slots(&self) -> RoutingSlots {
+        RoutingSlots {
             first_preference: self.first_preference,
-            odd_tables: self.turn == Turn::Odd,
+            odd_tables: self.table_parity == TableParity::Odd,
         }
     }
 
     /// Takes over routing from the previous process. The first update uses the other preference
     /// range and tables, then removes the previous process's entries.
-    pub fn succeed(&mut self, before: Position) {
-        self.first_preference = before.first_preference;
-        self.turn = if before.odd_tables {
-            Turn::Odd
+    pub fn take_over(&mut self, previous: RoutingSlots) {
+        self.first_preference = previous.first_preference;
+        self.table_parity = if previous.odd_tables {
+            TableParity::Odd
         } else {
-            Turn::Even
+            TableParity::Even
         };
-        (self.inherited, self.succeeds) = (false, true);
+        (self.may_have_stale_routing, self.taking_over) = (false, true);
     }
 }

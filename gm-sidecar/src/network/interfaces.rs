@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use super::{Network, NetworkError, Stacked, interface_address, stacked};
+use super::{Network, NetworkError, StackedInterface, interface_address, stacked};
 
 impl Network {
     /// Returns the smallest MTU of the protected interfaces. Errors: Returns a [`NetworkError`] if
     /// an interface no longer exists.
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
         let mut smallest = u16::MAX;
-        for interface in &self.names.interfaces {
+        for interface in &self.params.interfaces {
             let mtu = self.kernel.mtu_of(interface).await?;
             smallest = smallest.min(u16::try_from(mtu).unwrap_or(u16::MAX));
         }
@@ -19,7 +19,7 @@ impl Network {
     /// Returns the index of the first protected interface, which is used to send encrypted
     /// multicast. Errors: Returns a [`NetworkError`] if the interface no longer exists.
     pub async fn first_interface_index(&self) -> Result<u32, NetworkError> {
-        match self.names.interfaces.first() {
+        match self.params.interfaces.first() {
             Some(interface) => self.kernel.index_of(interface).await,
             None => Ok(0),
         }
@@ -27,15 +27,15 @@ impl Network {
 
     /// Returns the indices of the protected interfaces, in configuration order.
     pub async fn interface_indices(&self) -> Result<Vec<u32>, NetworkError> {
-        self.kernel.indices_of(&self.names.interfaces).await
+        self.kernel.indices_of(&self.params.interfaces).await
     }
 
     /// Returns the protected interfaces that lack multicast support and so cannot receive multicast
     /// rekeys.
-    pub async fn without_multicast(&self) -> Result<Vec<String>, NetworkError> {
+    pub async fn interfaces_without_multicast(&self) -> Result<Vec<String>, NetworkError> {
         let mut without = Vec::new();
-        for interface in &self.names.interfaces {
-            if !self.kernel.carries_multicast(interface).await? {
+        for interface in &self.params.interfaces {
+            if !self.kernel.supports_multicast(interface).await? {
                 without.push(interface.clone());
             }
         }
@@ -45,16 +45,19 @@ impl Network {
     /// Returns the source address for reaching `remote`: an address of the interface `from` if
     /// given, otherwise the address that normal routing selects. Errors: Returns a [`NetworkError`]
     /// if the interface is missing or has no suitable address, or if there is no route.
-    pub async fn source_towards(
+    pub async fn source_address_for(
         &self,
         remote: IpAddr,
         from: Option<&str>,
     ) -> Result<IpAddr, NetworkError> {
         let Some(interface) = from else {
-            return self.kernel.source_towards(remote, self.names.mark).await;
+            return self
+                .kernel
+                .source_address_for(remote, self.params.mark)
+                .await;
         };
         let known = self.kernel.addresses_of(interface).await?;
-        interface_address::address_towards(&known, remote).ok_or_else(|| NetworkError::NoAddress {
+        interface_address::select_source(&known, remote).ok_or_else(|| NetworkError::NoAddress {
             interface: interface.to_owned(),
             remote,
         })
@@ -62,17 +65,17 @@ impl Network {
 
     /// Returns the addresses of the protected interfaces, as of the last routing update.
     pub fn addresses(&self) -> &[IpAddr] {
-        self.basis
+        self.applied_inputs
             .as_ref()
-            .map_or(&[], |basis| &basis.host.addresses)
+            .map_or(&[], |inputs| &inputs.host.addresses)
     }
 
     /// Returns an error if no protected interface had an address or a route at the last routing
     /// update.
     pub fn check_in_use(&self) -> Result<(), NetworkError> {
-        match self.basis.as_ref().map(|basis| &basis.host) {
+        match self.applied_inputs.as_ref().map(|inputs| &inputs.host) {
             Some(host) if host.addresses.is_empty() && !host.has_protected_route => {
-                Err(NetworkError::Unused(self.names.interfaces.join(", ")))
+                Err(NetworkError::Unused(self.params.interfaces.join(", ")))
             }
             _ => Ok(()),
         }
@@ -80,8 +83,11 @@ impl Network {
 
     /// Returns the protected interfaces whose IP traffic is handled by an unprotected upper device,
     /// such as a bridge or bond.
-    pub async fn stacked(&self) -> Result<Vec<Stacked>, NetworkError> {
-        let (links, addressed) = (self.kernel.links().await?, self.kernel.addressed().await?);
-        Ok(stacked::find(&links, &addressed, &self.names.interfaces))
+    pub async fn stacked_interfaces(&self) -> Result<Vec<StackedInterface>, NetworkError> {
+        let (links, addressed) = (
+            self.kernel.links().await?,
+            self.kernel.addressed_interfaces().await?,
+        );
+        Ok(stacked::find(&links, &addressed, &self.params.interfaces))
     }
 }

@@ -18,16 +18,16 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteProtocol};
 use super::NetworkError;
 
 /// Routing protocol number of the member's rules and routes (`ip route show proto 179`).
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
+const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
 
 /// Index of the loopback interface in every network namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_INDEX: u32 = 1;
 
-pub(super) struct Kernel {
+pub(super) struct RtnetlinkClient {
     handle: Handle,
 }
 
-impl Kernel {
+impl RtnetlinkClient {
     pub(super) fn open() -> Result<Self, NetworkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(NetworkError::Open)?;
         tokio::spawn(connection);
@@ -35,32 +35,32 @@ impl Kernel {
     }
 }
 
-async fn collect<T>(
+async fn collect_dump<T>(
     items: impl Stream<Item = Result<T, rtnetlink::Error>>,
     action: &str,
 ) -> Result<Vec<T>, NetworkError> {
     match items.try_collect().await {
         Ok(items) => Ok(items),
         // Treat an unsupported address family as having no rules or routes.
-        Err(error) if number(&error) == Some(EAFNOSUPPORT) => Ok(Vec::new()),
-        Err(error) => Err(refused(action.to_owned(), &error)),
+        Err(error) if errno(&error) == Some(EAFNOSUPPORT) => Ok(Vec::new()),
+        Err(error) => Err(to_network_error(action.to_owned(), &error)),
     }
 }
 
-fn number(error: &rtnetlink::Error) -> Option<i32> {
+fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
         rtnetlink::Error::NetlinkError(message) => Some(message.raw_code().abs()),
         _ => None,
     }
 }
 
-fn refused(action: String, error: &rtnetlink::Error) -> NetworkError {
-    let cause = match number(error) {
+fn to_network_error(action: String, error: &rtnetlink::Error) -> NetworkError {
+    let cause = match errno(error) {
         Some(EPERM | EACCES) => return NetworkError::Forbidden { action },
         Some(code) => std::io::Error::from_raw_os_error(code).to_string(),
         None => error.to_string(),
     };
-    NetworkError::Refused { action, cause }
+    NetworkError::Rejected { action, cause }
 }
 
 fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
@@ -72,14 +72,14 @@ fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Converts a netlink result, treating the errno values in `ignored` as success.
-fn settle(
+fn check_result(
     result: Result<(), rtnetlink::Error>,
-    harmless: &[i32],
+    ignored: &[i32],
     action: impl FnOnce() -> String,
 ) -> Result<(), NetworkError> {
     match result {
         Ok(()) => Ok(()),
-        Err(error) if number(&error).is_some_and(|code| harmless.contains(&code)) => Ok(()),
-        Err(error) => Err(refused(action(), &error)),
+        Err(error) if errno(&error).is_some_and(|code| ignored.contains(&code)) => Ok(()),
+        Err(error) => Err(to_network_error(action(), &error)),
     }
 }

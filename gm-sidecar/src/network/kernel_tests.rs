@@ -6,7 +6,7 @@ use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
-use crate::test_netns::{in_own_network, ip};
+use crate::test_netns::{in_new_netns, ip};
 
 const PROTECT: Treatment = Treatment::Protect {
     outbound: true,
@@ -15,8 +15,8 @@ const PROTECT: Treatment = Treatment::Protect {
 
 fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
     let entries = entries.iter().map(|(treatment, destination)| {
-        let destination = AddressRange::network(destination.parse().expect("a network"));
-        let everywhere = match Family::of(destination.start()) {
+        let destination = AddressRange::from_network(destination.parse().expect("a network"));
+        let everywhere = match Family::from_address(destination.start()) {
             Family::V4 => "0.0.0.0/0",
             Family::V6 => "::/0",
         };
@@ -24,7 +24,7 @@ fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
             origin: Origin::Group(1),
             treatment: *treatment,
             selector: Selector::between(
-                AddressRange::network(everywhere.parse().expect("a network")),
+                AddressRange::from_network(everywhere.parse().expect("a network")),
                 destination,
             ),
         }
@@ -35,20 +35,20 @@ fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
     }
 }
 
-fn output(words: &str) -> String {
+fn ip_output(words: &str) -> String {
     let output = Command::new("ip").args(words.split(' ')).output();
     String::from_utf8_lossy(&output.expect("ip runs").stdout).into_owned()
 }
 
 /// Returns the output device that `ip route get` reports for the given arguments.
-fn device(words: &str) -> String {
-    let text = output(&format!("route get {words}"));
+fn egress_device(words: &str) -> String {
+    let text = ip_output(&format!("route get {words}"));
     let mut words = text.split_whitespace().skip_while(|word| *word != "dev");
     words.nth(1).unwrap_or_default().to_owned()
 }
 
 /// Sets up a gateway with the uplink `eth0` and the LAN interface `site`.
-fn gateway() {
+fn set_up_gateway() {
     for words in [
         "link set lo up",
         "link add eth0 type veth peer name far",
@@ -70,16 +70,16 @@ fn gateway() {
     ] {
         ip(words);
     }
-    for switch in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-        std::fs::write(format!("/proc/sys/net/{switch}"), "1").expect("write sysctl");
+    for sysctl in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
+        std::fs::write(format!("/proc/sys/net/{sysctl}"), "1").expect("write sysctl");
     }
 }
 
 /// Runs `setup` in a new network namespace, then calls `work` with a `Network` that protects `eth0`
 /// and the TUN device's index.
-fn in_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, scene: fn()) {
-    in_own_network(move || {
-        scene();
+fn with_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, setup: fn()) {
+    in_new_netns(move || {
+        setup();
         let runtime = crate::test_netns::runtime();
         runtime.block_on(async {
             let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
@@ -96,7 +96,7 @@ fn in_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, scene: fn()
 }
 
 fn between(source: &str, destination: &str) -> PlanEntry {
-    let range = |text: &str| AddressRange::network(text.parse().expect("a network"));
+    let range = |text: &str| AddressRange::from_network(text.parse().expect("a network"));
     PlanEntry {
         origin: Origin::Group(1),
         treatment: PROTECT,
@@ -106,7 +106,7 @@ fn between(source: &str, destination: &str) -> PlanEntry {
 
 #[test]
 #[ignore = "needs root"]
-fn the_routers_beside_a_host_are_those_of_its_own_routes() {
+fn next_hops_come_from_main_table() {
     let work = async |network: Network, _| {
         ip("route add 10.8.0.0/16 nexthop via 10.1.1.9 nexthop via 10.1.1.8");
         ip("route add 10.9.0.0/16 via 10.1.1.7 table 100");
@@ -115,12 +115,12 @@ fn the_routers_beside_a_host_are_those_of_its_own_routes() {
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.1.1.8", "10.1.1.9", "192.0.2.2", "fd00:1::1"]);
     };
-    in_network(work, gateway);
+    with_network(work, set_up_gateway);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination() {
+fn gateway_routes_to_tun_by_source_and_destination() {
     let work = async |mut network: Network, tun: u32| {
         let plan = TrafficPlan {
             entries: vec![
@@ -130,7 +130,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
             ..TrafficPlan::default()
         };
         network.apply(&plan, tun).await.expect("a plan");
-        for (packet, taken) in [
+        for (packet, expected) in [
             // Local sockets, with and without a bound source address.
             ("10.9.0.5", "getvpn0"),
             ("10.9.0.5 from 10.1.1.2", "getvpn0"),
@@ -154,11 +154,16 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
                 "eth0",
             ),
         ] {
-            assert_eq!(device(packet), taken, "{packet}: {}", output("rule"));
+            assert_eq!(
+                egress_device(packet),
+                expected,
+                "{packet}: {}",
+                ip_output("rule")
+            );
         }
         // A next hop must resolve on the link even though a policy rule covers its address.
         ip("route add 192.168.77.0/24 via 10.1.1.1");
-        assert_eq!(device("192.168.77.1"), "eth0");
+        assert_eq!(egress_device("192.168.77.1"), "eth0");
 
         // With too many rules for both lists, the per-source list is omitted.
         let mut many = plan.clone();
@@ -171,7 +176,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
         many.entries = (1..=1100).map(one).collect();
         network.apply(&many, tun).await.expect("many rules");
         assert_eq!(
-            device("10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 1100"),
+            egress_device("10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 1100"),
             "getvpn0"
         );
 
@@ -180,15 +185,15 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
             .apply(&TrafficPlan::default(), tun)
             .await
             .expect("none");
-        assert_eq!(device("10.9.0.5 from 10.7.0.5 iif site"), "eth0");
-        assert!(!output("rule").contains("goto"), "{}", output("rule"));
+        assert_eq!(egress_device("10.9.0.5 from 10.7.0.5 iif site"), "eth0");
+        assert!(!ip_output("rule").contains("goto"), "{}", ip_output("rule"));
     };
-    in_network(work, gateway);
+    with_network(work, set_up_gateway);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn fragments_with_a_mark_enter_the_device_where_a_rule_names_ports() {
+fn marked_fragments_route_to_tun_for_port_rules() {
     let work = async |mut network: Network, tun: u32| {
         let mut entry = between("10.0.0.0/8", "10.0.0.0/8");
         entry.selector.protocol = Some(17);
@@ -198,7 +203,7 @@ fn fragments_with_a_mark_enter_the_device_where_a_rule_names_ports() {
             ..TrafficPlan::default()
         };
         network.apply(&plan, tun).await.expect("a plan");
-        for (packet, taken) in [
+        for (packet, expected) in [
             (
                 "10.9.0.5 from 10.7.0.5 iif site ipproto udp dport 5004",
                 "getvpn0",
@@ -213,22 +218,27 @@ fn fragments_with_a_mark_enter_the_device_where_a_rule_names_ports() {
                 "site",
             ),
         ] {
-            assert_eq!(device(packet), taken, "{packet}: {}", output("rule"));
+            assert_eq!(
+                egress_device(packet),
+                expected,
+                "{packet}: {}",
+                ip_output("rule")
+            );
         }
     };
-    in_network(work, gateway);
+    with_network(work, set_up_gateway);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_closed_enters_the_device_and_is_refused_without_it() {
+fn fail_close_routes_to_tun_and_prohibits_without_it() {
     let work = async |mut network: Network, tun: u32| {
         let mut ssh = between("0.0.0.0/0", "0.0.0.0/0").selector;
         ssh.protocol = Some(6);
         ssh.source_ports = 22..=22;
         let plan = TrafficPlan::before_registration(true, vec![ssh]);
         network.apply(&plan, tun).await.expect("a plan");
-        let ways = || {
+        let devices = || {
             [
                 "203.0.113.1",
                 "10.9.0.5",
@@ -240,35 +250,41 @@ fn what_is_closed_enters_the_device_and_is_refused_without_it() {
                 "239.1.2.3",
                 "2001:db8:5::5",
             ]
-            .map(device)
+            .map(egress_device)
         };
-        let [clear, marked, behind, multicast, behind6] = ["eth0", "eth0", "site", "eth0", "site"];
-        let open = [clear, marked, behind, multicast, behind6];
-        assert_eq!(ways()[..4], ["getvpn0"; 4]);
-        assert_eq!(ways()[4..], open);
-        network.leave().await;
+        let [plaintext, marked, behind, multicast, behind6] =
+            ["eth0", "eth0", "site", "eth0", "site"];
+        let open = [plaintext, marked, behind, multicast, behind6];
+        assert_eq!(devices()[..4], ["getvpn0"; 4]);
+        assert_eq!(devices()[4..], open);
+        network.restore_rp_filters().await;
         ip("link delete getvpn0");
-        assert_eq!(ways()[..4], [""; 4], "{}", output("route show table all"));
-        assert_eq!(ways()[4..], open);
+        assert_eq!(
+            devices()[..4],
+            [""; 4],
+            "{}",
+            ip_output("route show table all")
+        );
+        assert_eq!(devices()[4..], open);
         let gone = network.apply(&plan, tun).await.expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
         network.remove().await.expect("remove routing");
-        assert!(!output("route show table all").contains("proto 179"));
-        assert_eq!(ways()[..1], ["eth0"]);
+        assert!(!ip_output("route show table all").contains("proto 179"));
+        assert_eq!(devices()[..1], ["eth0"]);
     };
-    in_network(work, gateway);
+    with_network(work, set_up_gateway);
 }
 
 /// Returns whether packets to `destination` are routed into the TUN device.
-fn enters(destination: &str) -> bool {
-    output(&format!("route get {destination}")).contains("dev getvpn0")
+fn routes_to_tun(destination: &str) -> bool {
+    ip_output(&format!("route get {destination}")).contains("dev getvpn0")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_stays() {
-    in_own_network(|| {
+fn new_plan_fully_replaces_previous_routing() {
+    in_new_netns(|| {
         ip("link add eth0 type veth peer name far");
         ip("link set eth0 up");
         ip("link set far up");
@@ -289,28 +305,36 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
                 .await
                 .expect("TUN device exists");
             let first = plan(&[
-                (Treatment::Clear, "10.1.0.0/16"),
+                (Treatment::Plaintext, "10.1.0.0/16"),
                 (PROTECT, "10.0.0.0/8"),
-                (Treatment::Clear, "fd00:1::/32"),
+                (Treatment::Plaintext, "fd00:1::/32"),
                 (PROTECT, "fd00::/16"),
             ]);
             network.apply(&first, device).await.expect("the first list");
-            assert!(enters("10.2.0.1") && !enters("10.1.0.1") && !enters("203.0.113.1"));
-            assert!(enters("fd00:2::1") && !enters("fd00:1::1") && !enters("2001:db8:7::1"));
+            assert!(
+                routes_to_tun("10.2.0.1")
+                    && !routes_to_tun("10.1.0.1")
+                    && !routes_to_tun("203.0.113.1")
+            );
+            assert!(
+                routes_to_tun("fd00:2::1")
+                    && !routes_to_tun("fd00:1::1")
+                    && !routes_to_tun("2001:db8:7::1")
+            );
 
             // Simulate the leftovers of an update that failed halfway.
             ip("route add 10.2.0.0/16 dev getvpn0 table 7851 proto 179");
             ip("rule add to 10.2.0.0/16 lookup 7851 pref 6000 proto 179");
-            network.unfinished = true;
+            network.update_incomplete = true;
             let second = plan(&[
-                (Treatment::Clear, "10.2.0.0/16"),
-                (Treatment::Clear, "fd00:2::/32"),
+                (Treatment::Plaintext, "10.2.0.0/16"),
+                (Treatment::Plaintext, "fd00:2::/32"),
                 (PROTECT, "10.0.0.0/8"),
                 (PROTECT, "fd00::/16"),
             ]);
             network.apply(&second, device).await.expect("the second");
-            assert!(enters("10.1.0.1") && !enters("10.2.0.1"));
-            assert!(enters("fd00:1::1") && !enters("fd00:2::1"));
+            assert!(routes_to_tun("10.1.0.1") && !routes_to_tun("10.2.0.1"));
+            assert!(routes_to_tun("fd00:1::1") && !routes_to_tun("fd00:2::1"));
 
             network.remove().await.expect("remove routing");
             for what in [
@@ -319,7 +343,11 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
                 "route show table all",
                 "-6 route show table all",
             ] {
-                assert!(!output(what).contains("proto 179"), "{}", output(what));
+                assert!(
+                    !ip_output(what).contains("proto 179"),
+                    "{}",
+                    ip_output(what)
+                );
             }
         });
     });

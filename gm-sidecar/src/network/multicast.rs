@@ -15,7 +15,7 @@ use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 /// Maximum size of a rule's multicast range for its groups to be joined eagerly, before any
 /// application joins them.
-const JOINED_AT_ONCE: u128 = 16;
+const MAX_EAGER_JOIN_GROUPS: u128 = 16;
 
 /// One membership: group and interface index.
 type Membership = (IpAddr, u32);
@@ -24,7 +24,7 @@ type Membership = (IpAddr, u32);
 pub struct MulticastMirror {
     devices: Vec<u32>,
     ranges: Vec<AddressRange>,
-    held: BTreeMap<Membership, Socket>,
+    joined: BTreeMap<Membership, Socket>,
 }
 
 impl MulticastMirror {
@@ -35,7 +35,7 @@ impl MulticastMirror {
         Self {
             devices,
             ranges: Vec::new(),
-            held: BTreeMap::new(),
+            joined: BTreeMap::new(),
         }
     }
 
@@ -44,34 +44,34 @@ impl MulticastMirror {
         self.ranges = plan
             .protected()
             .map(|selector| selector.destination)
-            .filter(AddressRange::touches_multicast)
+            .filter(AddressRange::overlaps_multicast)
             .collect();
     }
 
     /// Reads the kernel's memberships, then joins or leaves groups so that all mirrored devices
     /// match.
     pub fn update(&mut self) {
-        if self.ranges.is_empty() && self.held.is_empty() {
+        if self.ranges.is_empty() && self.joined.is_empty() {
             return;
         }
-        let mut wanted = self.named_groups();
+        let mut desired = self.eager_groups();
         for (membership, users) in kernel_memberships() {
-            let ours = usize::from(self.held.contains_key(&membership));
+            let ours = usize::from(self.joined.contains_key(&membership));
             let (group, device) = membership;
             if users > ours && self.devices.contains(&device) && self.is_protected(group) {
-                wanted.insert(group);
+                desired.insert(group);
             }
         }
-        self.held.retain(|(group, _), _| wanted.contains(group));
-        for group in wanted {
+        self.joined.retain(|(group, _), _| desired.contains(group));
+        for group in desired {
             for &device in &self.devices {
-                if self.held.contains_key(&(group, device)) {
+                if self.joined.contains_key(&(group, device)) {
                     continue;
                 }
                 match join(group, device) {
                     Ok(socket) => {
                         tracing::debug!(%group, device, "joined a protected multicast group");
-                        self.held.insert((group, device), socket);
+                        self.joined.insert((group, device), socket);
                     }
                     Err(error) => {
                         tracing::debug!(%group, device, %error, "cannot join a protected multicast group");
@@ -81,14 +81,14 @@ impl MulticastMirror {
         }
     }
 
-    fn named_groups(&self) -> BTreeSet<IpAddr> {
+    fn eager_groups(&self) -> BTreeSet<IpAddr> {
         let size = |range: &AddressRange| match *range {
             AddressRange::V4(first, last) => u128::from(u32::from(last).abs_diff(u32::from(first))),
             AddressRange::V6(first, last) => u128::from(last).abs_diff(u128::from(first)),
         };
         self.ranges
             .iter()
-            .filter(|range| size(range) < JOINED_AT_ONCE)
+            .filter(|range| size(range) < MAX_EAGER_JOIN_GROUPS)
             .flat_map(AddressRange::networks)
             .flat_map(|network| network.hosts())
             .filter(IpAddr::is_multicast)
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_ipv4_list_is_read() {
+    fn parses_proc_net_igmp() {
         // Printed by Linux 6.18 on a little-endian machine; the group is 239.1.2.3.
         let text = "Idx\tDevice    : Count Querier\tGroup    Users Timer\tReporter\n\
                     1\tlo        :     1      V3\n\
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_ipv6_list_is_read() {
+    fn parses_proc_net_igmp6() {
         let text = "4    eth0            ff150000000000000000000000000007     1 00000004 0\n";
         assert_eq!(
             parse_igmp6(text),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn link_scope_groups_are_left_to_the_kernel() {
+    fn detects_link_scope_groups() {
         for (group, expected) in [
             ("224.0.0.251", true),
             ("239.1.2.3", false),

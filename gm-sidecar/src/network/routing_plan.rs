@@ -19,7 +19,7 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::egress_map::Ways;
+use super::egress_map::EgressMap;
 use crate::firewall::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
 
 pub(super) const MAIN_TABLE: u32 = 254;
@@ -30,7 +30,7 @@ const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
 
 /// Maximum total number of extra rules from splitting prefixes. Exceeding the overall rule limit
 /// would prevent any routes from being installed.
-const MOST_PARTS: usize = 256;
+const MAX_SPLIT_RULES: usize = 256;
 
 /// A policy routing rule. Its position in the list determines its preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) struct Rule {
     pub(super) table: u32,
     /// Number of rules to jump forward (`goto`) instead of looking up `table`. `Some(0)` is a `nop`
     /// rule.
-    pub(super) onward: Option<u32>,
+    pub(super) goto_offset: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -67,10 +67,10 @@ pub(super) enum RouteKind {
     /// Local delivery for another host's address, used to intercept ESP on a gateway.
     Local,
     /// A `throw` route: the lookup continues with the next rule.
-    NextRule,
+    Throw,
     /// A `prohibit` route that applies when no route into the TUN device exists. It outlives the
     /// process and the device, so protection does not depend on the firewall alone.
-    Refused,
+    Prohibit,
     /// Route through a next hop copied from the main table.
     Via(NextHop),
 }
@@ -85,21 +85,21 @@ pub(super) struct NextHop {
 
 /// Snapshot of the host's addresses and routing configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Host {
+pub(super) struct HostNetwork {
     /// Local addresses on protected interfaces, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
     /// Local addresses that are link-local or on unprotected interfaces.
     pub(super) other_addresses: Vec<IpAddr>,
     /// Networks routed through unprotected interfaces, excluding default routes.
-    pub(super) elsewhere: Vec<IpNet>,
+    pub(super) unprotected_networks: Vec<IpNet>,
     /// Whether the main table has a route through a protected interface.
     pub(super) has_protected_route: bool,
     /// IP families for which the host forwards packets.
-    pub(super) forwards: Vec<Family>,
+    pub(super) forwarding_families: Vec<Family>,
     /// Whether third-party routing rules exist between ours and the main table's rule.
     pub(super) has_later_rules: bool,
     /// Map of which prefixes are routed through protected and unprotected interfaces.
-    pub(super) ways: Ways,
+    pub(super) egress: EgressMap,
     /// Routes of the main table. Read only if the plan has a member-to-member rule, because a
     /// gateway's table can be very large.
     pub(super) main_routes: Vec<Route>,
@@ -107,25 +107,28 @@ pub(super) struct Host {
 
 /// The member's socket mark, routing table ID and device names.
 #[derive(Clone, Debug)]
-pub(super) struct Names {
+pub(super) struct RoutingParams {
     pub(super) mark: u32,
     pub(super) table: u32,
     pub(super) tun: String,
     pub(super) interfaces: Vec<String>,
 }
 
-impl Host {
+impl HostNetwork {
     /// Returns the tunnel table's routes for a protected `network`. Parts routed through
     /// unprotected interfaces get `throw` routes, because some packets reach this table before any
     /// rule has excluded those parts.
-    fn parts(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
-        let whole = self.elsewhere.iter().any(|other| other.contains(&network));
-        let parts = self.ways.inside(network).skip(1);
+    fn tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
+        let whole = self
+            .unprotected_networks
+            .iter()
+            .any(|other| other.contains(&network));
+        let parts = self.egress.classify(network).skip(1);
         std::iter::once((network, whole))
             .chain(parts)
-            .map(|(part, elsewhere)| {
-                let kind = if elsewhere {
-                    RouteKind::NextRule
+            .map(|(part, unprotected)| {
+                let kind = if unprotected {
+                    RouteKind::Throw
                 } else {
                     RouteKind::Tunnel
                 };
@@ -134,7 +137,7 @@ impl Host {
     }
 }
 
-impl Names {
+impl RoutingParams {
     /// Returns the ID of the table that intercepts ESP for hosts behind this gateway.
     pub(super) fn transit_table(&self) -> u32 {
         self.table.saturating_add(1)
@@ -175,7 +178,7 @@ impl Rule {
             source_ports: None,
             destination_ports: None,
             table,
-            onward: None,
+            goto_offset: None,
         }
     }
 }
@@ -183,45 +186,51 @@ impl Rule {
 impl Route {
     /// Returns the key by which the kernel identifies the route: table, destination, and whether it
     /// has the fallback metric.
-    pub(super) fn place(&self) -> (u32, IpNet, bool) {
-        let last_resort = self.kind == RouteKind::Refused;
-        (self.table, self.destination, last_resort)
+    pub(super) fn key(&self) -> (u32, IpNet, bool) {
+        let is_fallback = self.kind == RouteKind::Prohibit;
+        (self.table, self.destination, is_fallback)
     }
 }
 
 impl RoutingPlan {
     /// Builds the rules and routes for `plan` on `host`.
-    pub(super) fn build(plan: &TrafficPlan, names: &Names, host: &Host) -> Self {
-        let mut wanted = Self {
-            translated_mark: (!host.forwards.is_empty()).then(|| translated_mark(names.mark)),
+    pub(super) fn build(plan: &TrafficPlan, params: &RoutingParams, host: &HostNetwork) -> Self {
+        let mut desired = Self {
+            translated_mark: (!host.forwarding_families.is_empty())
+                .then(|| translated_mark(params.mark)),
             ..Self::default()
         };
         for family in [Family::V4, Family::V6] {
-            let list = |exactly| list(plan, names, host, family, exactly);
-            wanted.rules.extend(list(false));
-            if sources_differ(plan, host, family) {
-                wanted.by_source.extend(list(true));
+            let list = |match_source| build_rules(plan, params, host, family, match_source);
+            desired.rules.extend(list(false));
+            if needs_source_rules(plan, host, family) {
+                desired.by_source.extend(list(true));
             }
         }
-        transit::add_routes(&mut wanted, plan, names, host);
+        transit::add_routes(&mut desired, plan, params, host);
         for (protect, selector) in plan.outbound() {
-            if protect && !sources(selector, host, false).is_empty() {
-                wanted.add_tunnel_routes(&routed(selector), names, host);
+            if protect && !rule_sources(selector, host, false).is_empty() {
+                desired.add_tunnel_routes(&routing_selector(selector), params, host);
             }
         }
-        let table = names.own_table();
+        let table = params.own_table();
         let copies = host.main_routes.iter().cloned();
-        wanted
+        desired
             .routes
             .extend(copies.map(|route| Route { table, ..route }));
-        fail_close::add_routes(&mut wanted, plan, names, host);
+        fail_close::add_routes(&mut desired, plan, params, host);
         // Keep only the first route for each destination.
         let mut known = HashSet::new();
-        wanted.routes.retain(|route| known.insert(route.place()));
-        wanted
+        desired.routes.retain(|route| known.insert(route.key()));
+        desired
     }
 
-    pub(super) fn add_tunnel_routes(&mut self, selector: &Selector, names: &Names, host: &Host) {
+    pub(super) fn add_tunnel_routes(
+        &mut self,
+        selector: &Selector,
+        params: &RoutingParams,
+        host: &HostNetwork,
+    ) {
         let preferred_source = host
             .addresses
             .iter()
@@ -236,8 +245,8 @@ impl RoutingPlan {
             });
         };
         for destination in selector.destination.networks() {
-            for (network, kind) in host.parts(destination) {
-                add(names.table, network, kind);
+            for (network, kind) in host.tunnel_routes(destination) {
+                add(params.table, network, kind);
             }
             // The local table is consulted before all other rules and has an ff00::/8 route per
             // interface. Override those routes with a longer prefix in the same table.
@@ -253,49 +262,49 @@ impl RoutingPlan {
 
 /// Builds the rule list for one IP version. With `match_source`, builds the variant for packets
 /// with a known source.
-fn list(
+fn build_rules(
     plan: &TrafficPlan,
-    names: &Names,
-    host: &Host,
+    params: &RoutingParams,
+    host: &HostNetwork,
     family: Family,
-    exactly: bool,
+    match_source: bool,
 ) -> Vec<Rule> {
     let mut rules = Vec::new();
     if !host.main_routes.is_empty() {
         rules.push(Rule {
-            mark: Some(names.mark),
-            ..Rule::new(family, names.own_table())
+            mark: Some(params.mark),
+            ..Rule::new(family, params.own_table())
         });
     }
     rules.extend([
         // Our own ESP packets, and decrypted packets from the TUN device, use the main table.
         Rule {
-            mark: Some(names.mark),
+            mark: Some(params.mark),
             ..Rule::new(family, MAIN_TABLE)
         },
         Rule {
-            input_interface: Some(names.tun.clone()),
+            input_interface: Some(params.tun.clone()),
             ..Rule::new(family, MAIN_TABLE)
         },
     ]);
     // Forward registrations to key servers behind this host before the transit rules can intercept
     // them.
-    let registrations = forwarded_registrations::rules(plan, names, host);
+    let registrations = forwarded_registrations::rules(plan, params, host);
     rules.extend(
         registrations
             .into_iter()
             .filter(|rule| rule.family == family),
     );
-    rules.extend(transit::rules(plan, names, host, family));
-    if host.forwards.contains(&family) && fragments_are_marked(plan) {
+    rules.extend(transit::rules(plan, params, host, family));
+    if host.forwarding_families.contains(&family) && fragments_are_marked(plan) {
         rules.push(Rule {
-            mark: Some(fragment_mark(names.mark)),
-            ..Rule::new(family, names.table)
+            mark: Some(fragment_mark(params.mark)),
+            ..Rule::new(family, params.table)
         });
     }
-    let elsewhere = host.elsewhere.iter();
-    let elsewhere = elsewhere.filter(|network| everything(family).contains(*network));
-    rules.extend(elsewhere.map(|network| Rule {
+    let unprotected = host.unprotected_networks.iter();
+    let unprotected = unprotected.filter(|network| default_prefix(family).contains(*network));
+    rules.extend(unprotected.map(|network| Rule {
         destination: Some(*network),
         ..Rule::new(family, MAIN_TABLE)
     }));
@@ -303,22 +312,22 @@ fn list(
         .outbound()
         .filter(|(_, selector)| selector.family() == family);
     for (protect, selector) in entries {
-        let table = if protect { names.table } else { MAIN_TABLE };
-        let sources = sources(selector, host, exactly);
+        let table = if protect { params.table } else { MAIN_TABLE };
+        let sources = rule_sources(selector, host, match_source);
         rules.extend(entry_rules(selector, table, &sources));
     }
     if plan.closed {
-        rules.extend(fail_close::rules(plan, names, host, family, exactly));
+        rules.extend(fail_close::rules(plan, params, host, family, match_source));
     }
     rules
 }
 
 /// Returns `selector` as routing rules match it. A member-to-member selector gets wildcard
 /// addresses, because its rules match the roster mark instead.
-fn routed(selector: &Selector) -> Selector {
+fn routing_selector(selector: &Selector) -> Selector {
     let mut routed = selector.clone();
     if selector.is_between_members() {
-        let all = selector.family().addresses();
+        let all = selector.family().address_range();
         (routed.source, routed.destination) = (all, all);
     }
     routed
@@ -334,7 +343,7 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
-    for destination in routed(selector).destination.networks() {
+    for destination in routing_selector(selector).destination.networks() {
         rules.extend(sources.iter().map(|source| Rule {
             mark: selector.is_between_members().then_some(ROSTER_MARK),
             source: *source,
@@ -353,14 +362,18 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
 ///
 /// An unbound socket is routed without a source address and would miss a rule that has one. The
 /// source is therefore omitted if it covers a local address, unless `match_source` is set.
-pub(super) fn sources(selector: &Selector, host: &Host, exactly: bool) -> Vec<Option<IpNet>> {
+pub(super) fn rule_sources(
+    selector: &Selector,
+    host: &HostNetwork,
+    match_source: bool,
+) -> Vec<Option<IpNet>> {
     let is_inside = |address: &IpAddr| selector.source.contains(*address);
     let ours = host.addresses.iter().any(is_inside);
-    if routed(selector).source.is_any() || (ours && !exactly) {
+    if routing_selector(selector).source.is_any() || (ours && !match_source) {
         return vec![None];
     }
     if !ours
-        && !host.forwards.contains(&selector.family())
+        && !host.forwarding_families.contains(&selector.family())
         && !host.other_addresses.iter().any(is_inside)
     {
         return Vec::new();
@@ -370,22 +383,22 @@ pub(super) fn sources(selector: &Selector, host: &Host, exactly: bool) -> Vec<Op
 
 /// Returns whether packets with a known source need their own rule list. They do if omitting an
 /// entry's source would wrongly match forwarded packets or packets from another local address.
-fn sources_differ(plan: &TrafficPlan, host: &Host, family: Family) -> bool {
+fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound().any(|(_, selector)| {
         let outside = |address: &IpAddr| {
             address.is_ipv4() == (family == Family::V4)
-                && !stays_here(*address)
+                && !is_loopback_or_link_local(*address)
                 && !selector.source.contains(*address)
         };
         selector.family() == family
-            && !routed(selector).source.is_any()
-            && sources(selector, host, false) == [None]
-            && (host.forwards.contains(&family) || own().any(outside))
+            && !routing_selector(selector).source.is_any()
+            && rule_sources(selector, host, false) == [None]
+            && (host.forwarding_families.contains(&family) || own().any(outside))
     })
 }
 
-fn stays_here(address: IpAddr) -> bool {
+fn is_loopback_or_link_local(address: IpAddr) -> bool {
     address.is_loopback() || is_link_local(address)
 }
 
@@ -398,24 +411,24 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
 
 /// Removes more specific `protected` prefixes from the `unprotected` networks, mirroring the main
 /// table's longest-prefix match. A network is left whole if splitting it would need too many rules.
-pub(super) fn without_protected(elsewhere: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
-    let mut room = MOST_PARTS;
-    let cut = |network: &IpNet| {
-        let parts = parts(*network, protected);
-        match room.checked_sub(parts.len().saturating_sub(1)) {
+pub(super) fn subtract_protected(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
+    let mut budget = MAX_SPLIT_RULES;
+    let split = |network: &IpNet| {
+        let parts = subtract_subnets(*network, protected);
+        match budget.checked_sub(parts.len().saturating_sub(1)) {
             Some(left) => {
-                room = left;
+                budget = left;
                 parts
             }
             None => vec![*network],
         }
     };
-    elsewhere.iter().flat_map(cut).collect()
+    unprotected.iter().flat_map(split).collect()
 }
 
 /// Returns the prefixes that remain after removing the more specific prefixes in `others` from
 /// `network`.
-fn parts(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
+fn subtract_subnets(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
     let inside: Vec<IpNet> = others
         .iter()
         .copied()
@@ -424,13 +437,13 @@ fn parts(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
     match network.subnets(network.prefix_len().saturating_add(1)) {
         Ok(halves) if !inside.is_empty() => halves
             .filter(|half| !inside.contains(half))
-            .flat_map(|half| parts(half, &inside))
+            .flat_map(|half| subtract_subnets(half, &inside))
             .collect(),
         _ => vec![network],
     }
 }
 
-pub(super) fn everything(family: Family) -> IpNet {
+pub(super) fn default_prefix(family: Family) -> IpNet {
     match family {
         Family::V4 => IpNet::V4(Ipv4Net::default()),
         Family::V6 => IpNet::V6(Ipv6Net::default()),

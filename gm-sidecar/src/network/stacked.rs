@@ -11,13 +11,13 @@ use super::link_attributes::{kind, name};
 
 /// A protected interface and the unprotected upper device that handles its IP traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stacked {
+pub struct StackedInterface {
     pub lower: String,
     pub upper: String,
 }
 
-impl From<Stacked> for NetworkError {
-    fn from(Stacked { lower, upper }: Stacked) -> Self {
+impl From<StackedInterface> for NetworkError {
+    fn from(StackedInterface { lower, upper }: StackedInterface) -> Self {
         Self::Stacked { lower, upper }
     }
 }
@@ -28,16 +28,16 @@ pub(super) fn find(
     links: &[LinkMessage],
     addressed: &[u32],
     interfaces: &[String],
-) -> Vec<Stacked> {
+) -> Vec<StackedInterface> {
     let is_protected = |link: &&LinkMessage| {
         name(link).is_some_and(|it| interfaces.iter().any(|other| other == it))
     };
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
-        let (mut tops, mut next) = (Vec::new(), uppers(links, addressed, lower));
+        let (mut tops, mut next) = (Vec::new(), upper_devices(links, addressed, lower));
         // The loop terminates because the kernel allows no cycles between devices.
         while let Some(link) = next.pop() {
-            match uppers(links, addressed, link) {
+            match upper_devices(links, addressed, link) {
                 above if above.is_empty() => tops.push(link),
                 above => next.extend(above),
             }
@@ -47,14 +47,14 @@ pub(super) fn find(
         }
         found.extend(tops.into_iter().filter_map(|upper| {
             let (lower, upper) = (name(lower)?.to_owned(), name(upper)?.to_owned());
-            Some(Stacked { lower, upper })
+            Some(StackedInterface { lower, upper })
         }));
     }
     found
 }
 
 /// Returns the interfaces directly above `link` that take over its IP traffic.
-fn uppers<'a>(
+fn upper_devices<'a>(
     links: &'a [LinkMessage],
     addressed: &[u32],
     link: &LinkMessage,
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interface_with_the_addresses_is_named() {
+    fn finds_topmost_upper_device() {
         use LinkAttribute::{Controller, Link};
         let links = [
             link(1, "eth0", InfoKind::Veth, Some(Controller(2))),

@@ -6,26 +6,26 @@
 
 use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
-use super::kernel::Kernel;
+use super::kernel::RtnetlinkClient;
 use super::link_attributes::{kind, name};
 use super::{NetworkError, stacked};
 
 /// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
-const BY_THE_KERNEL: [&str; 9] = [
+const FALLBACK_TUNNELS: [&str; 9] = [
     "tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip6tnl0", "ip6gre0", "ip_vti0", "ip6_vti0",
 ];
 
 /// Returns the name and type of each tunnel device other than `own`, such as `wg0 (wireguard)`.
 /// Read-only. Requires a tokio runtime.
 pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
-    let links = Kernel::open()?.links().await?;
+    let links = RtnetlinkClient::open()?.links().await?;
     let mut found: Vec<String> = links
         .iter()
         .filter(|link| {
-            let given = name(link).is_some_and(|name| BY_THE_KERNEL.contains(&name));
-            !given || link.header.flags.contains(LinkFlags::Up)
+            let is_fallback = name(link).is_some_and(|name| FALLBACK_TUNNELS.contains(&name));
+            !is_fallback || link.header.flags.contains(LinkFlags::Up)
         })
-        .filter_map(|link| Some((name(link)?, tunnel(link)?)))
+        .filter_map(|link| Some((name(link)?, tunnel_kind(link)?)))
         .filter(|(name, _)| *name != own)
         .map(|(name, kind)| format!("{name} ({kind})"))
         .collect();
@@ -38,27 +38,29 @@ pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
 /// [`NetworkError::EncryptingTunnel`] for the first unsuitable interface, or another error if
 /// netlink fails.
 pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
-    let kernel = Kernel::open()?;
+    let kernel = RtnetlinkClient::open()?;
     let links = kernel.links().await?;
     // Match only primary interface names, because the firewall rules do not match altnames.
-    let is_there = |wanted: &&String| links.iter().any(|link| name(link) == Some(wanted));
-    if let Some(absent) = interfaces.iter().find(|wanted| !is_there(wanted)) {
+    let exists = |interface: &&String| links.iter().any(|link| name(link) == Some(interface));
+    if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
     }
-    if let Some(stacked) = stacked::find(&links, &kernel.addressed().await?, interfaces).pop() {
+    if let Some(stacked) =
+        stacked::find(&links, &kernel.addressed_interfaces().await?, interfaces).pop()
+    {
         return Err(stacked.into());
     }
-    encrypting(&links, interfaces).map_or(Ok(()), Err)
+    find_encrypting_tunnel(&links, interfaces).map_or(Ok(()), Err)
 }
 
 /// Returns an error if any of `interfaces` has a link type that always encrypts. GRE, IPIP and
 /// VXLAN do not encrypt, and TUN devices are also used for plain container networking.
-fn encrypting(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkError> {
+fn find_encrypting_tunnel(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkError> {
     links.iter().find_map(|link| {
         let name = name(link).filter(|name| interfaces.iter().any(|other| other == name))?;
         match kind(link)? {
             kind @ (InfoKind::Wireguard | InfoKind::Xfrm | InfoKind::Vti | InfoKind::Vti6) => {
-                Some(NetworkError::Encrypting {
+                Some(NetworkError::EncryptingTunnel {
                     interface: name.to_owned(),
                     kind: kind.to_string(),
                 })
@@ -70,7 +72,7 @@ fn encrypting(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkErr
 
 /// Returns the link type if the device is a tunnel. Devices of unknown type do not count as
 /// tunnels.
-fn tunnel(link: &LinkMessage) -> Option<&InfoKind> {
+fn tunnel_kind(link: &LinkMessage) -> Option<&InfoKind> {
     let kind = kind(link)?;
     matches!(
         kind,
@@ -109,7 +111,7 @@ mod tests {
 
     // GET VPN row 17
     #[test]
-    fn an_interface_that_is_an_encrypting_tunnel_is_refused_by_name() {
+    fn rejects_encrypting_tunnel_as_protected_interface() {
         let links = [
             link("eth0", InfoKind::Veth),
             link("gre1", InfoKind::GreTun),
@@ -117,16 +119,16 @@ mod tests {
             link("wg0", InfoKind::Wireguard),
             link("ipsec0", InfoKind::Xfrm),
         ];
-        let refused = |interfaces: &[&str]| {
+        let error_for = |interfaces: &[&str]| {
             let interfaces: Vec<String> = interfaces.iter().map(|&name| name.to_owned()).collect();
-            encrypting(&links, &interfaces).map(|error| error.to_string())
+            find_encrypting_tunnel(&links, &interfaces).map(|error| error.to_string())
         };
-        assert_eq!(refused(&["eth0", "gre1", "tap0"]), None);
+        assert_eq!(error_for(&["eth0", "gre1", "tap0"]), None);
         for (name, kind) in [("wg0", "wireguard"), ("ipsec0", "xfrm")] {
-            let error = refused(&["eth0", name]).expect("a conflict");
-            let named =
+            let error = error_for(&["eth0", name]).expect("a conflict");
+            let expected =
                 format!("interfaces: `{name}` is a tunnel that encrypts by itself ({kind})");
-            assert!(error.starts_with(&named), "{error}");
+            assert!(error.starts_with(&expected), "{error}");
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{fs, thread};
 use gm_core::node::KEYS_TIMEOUT;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal};
-use runtime::{lock, tell};
+use runtime::{lock, log_event};
 use serde::Serialize;
 
 use super::error::NodeError;
@@ -101,7 +101,7 @@ impl Agent {
     /// Binds the sockets and spawns the main threads.
     fn start(self: &Arc<Self>) -> Result<(), NodeError> {
         let directory = state::members_directory();
-        crate::private_directory(&directory).map_err(NodeError::file(&directory))?;
+        crate::create_private_dir(&directory).map_err(NodeError::file(&directory))?;
         let probes = readiness::probe_address()
             .and_then(|address| UnixListener::bind_addr(&address))
             .map_err(NodeError::io("bind the readiness socket"))?;
@@ -155,7 +155,7 @@ impl Agent {
         task: impl FnOnce(&Arc<Self>) -> Result<(), NodeError> + Send + 'static,
     ) {
         let fail = move |agent: &Self, error: NodeError| {
-            tell!(&messages::NODE_THREAD_FAILED, thread = name, %error);
+            log_event!(&messages::NODE_THREAD_FAILED, thread = name, %error);
             agent.shut_down(Err(error));
         };
         let agent = Arc::clone(self);
@@ -220,7 +220,7 @@ impl Agent {
                 last_seen = Instant::now();
             }
         }
-        tell!(&messages::NODE_SUCCESSOR_LOST);
+        log_event!(&messages::NODE_SUCCESSOR_LOST);
         self.shut_down(Ok(()));
     }
 
@@ -272,7 +272,7 @@ fn rebind(path: &Path) -> Result<UnixListener, NodeError> {
 fn accept_loop(listener: &UnixListener, handle: impl Fn(UnixStream) -> io::Result<()>) -> ! {
     loop {
         if let Err(error) = listener.accept().and_then(|(stream, _)| handle(stream)) {
-            tell!(&messages::NODE_ACCEPT_FAILED, %error);
+            log_event!(&messages::NODE_ACCEPT_FAILED, %error);
             thread::sleep(ACCEPT_BACKOFF);
         }
     }

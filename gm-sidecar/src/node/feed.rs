@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
 use crate::pod::feed::reconnect;
-use crate::pod::operator::Operator;
+use crate::pod::operator::OperatorClient;
 
 /// A relay with the queues of its streams.
 #[derive(Default)]
@@ -60,7 +60,7 @@ fn update(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
 /// Serves the members that connect to `listener`.
 pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    crate::executor()?.block_on(async {
+    crate::build_runtime()?.block_on(async {
         let listener = tokio::net::UnixListener::from_std(listener)?;
         let groups = Arc::<Mutex<BTreeMap<String, Weak<Group>>>>::default();
         for id in 0.. {
@@ -125,7 +125,7 @@ impl Group {
         let (streams, mut tasks) = (Arc::<Mutex<Streams>>::default(), JoinSet::new());
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
-            let operator = Operator::for_agent(Path::new(ENROLMENT_DIRECTORY));
+            let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
             reconnect(&name, || relay_subscription(&operator, &name, &shared)).await;
         });
         let shared = Arc::clone(&streams);
@@ -143,7 +143,7 @@ impl Group {
 }
 
 async fn relay_subscription(
-    operator: &Operator,
+    operator: &OperatorClient,
     group: &str,
     streams: &Mutex<Streams>,
 ) -> io::Result<()> {

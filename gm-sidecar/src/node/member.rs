@@ -11,7 +11,7 @@ use gm_core::node::{Lifecycle, StartAction, StopAction};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use runtime::{lock, tell};
+use runtime::{lock, log_event};
 use serde::Deserialize;
 
 use super::error::NodeError;
@@ -19,7 +19,7 @@ use super::netns;
 use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
-use crate::pod::WAS_RUNNING;
+use crate::pod::WAS_RUNNING_ENV;
 use crate::pod::probe::{self, Probe};
 use crate::{messages, privileges};
 
@@ -93,12 +93,12 @@ impl Supervisor {
                 StopAction::Done => break,
             };
             if let Err(error) = kill(Pid::from_raw(pid), signal) {
-                tell!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %signal, %error);
+                log_event!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %signal, %error);
             }
         }
         if self.thread.join().is_err() {
             let error = NodeError::Panicked("supervisor");
-            tell!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %error);
+            log_event!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %error);
         }
     }
 }
@@ -115,9 +115,9 @@ impl Member {
         let socket = control_socket(&self.sandbox.id);
         loop {
             // The previous agent's member may still be listening on the socket.
-            let is_ours = client::listening_process(&socket)
+            let is_ours = client::listener_pid(&socket)
                 .is_some_and(|pid| lock(&self.state).lifecycle.owns(pid));
-            let reason = match is_ours.then(|| probe::ask(Probe::Ready, &socket)) {
+            let reason = match is_ours.then(|| probe::run(Probe::Ready, &socket)) {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(reason)) => reason,
                 None => "it is not enrolled".to_owned(),
@@ -141,7 +141,7 @@ impl Member {
         let Err(error) = netns::enter(&self.sandbox.netns).and_then(|()| drop_privileges()) else {
             return true;
         };
-        tell!(&messages::NODE_SANDBOX_FAILED, pod = %self.sandbox.pod, %error);
+        log_event!(&messages::NODE_SANDBOX_FAILED, pod = %self.sandbox.pod, fault = %error);
         lock(&self.state).setup_error = Some(Arc::new(error));
         false
     }
@@ -163,7 +163,7 @@ impl Member {
                     }
                     Err(error) => {
                         state.lifecycle.handle_exit(Instant::now());
-                        tell!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, %error);
+                        log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, fault = %error);
                     }
                 },
             }
@@ -177,7 +177,7 @@ impl Member {
         state.lifecycle.handle_exit(Instant::now());
         if !state.lifecycle.is_retired() {
             let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-            tell!(&messages::NODE_MEMBER_EXITED, pod = %self.sandbox.pod, status);
+            log_event!(&messages::NODE_MEMBER_EXITED, pod = %self.sandbox.pod, ended = status);
         }
     }
 
@@ -196,18 +196,18 @@ impl Member {
                 Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),
                 None => format!("{pod}: {line}"),
             };
-            runtime::complain!("{line}");
+            runtime::print_error!("{line}");
         }
     }
 }
 
 /// Checks that the member of sandbox `id` has keys.
 pub(super) fn check_keys(id: &str) -> Result<(), NodeError> {
-    probe::ask(Probe::Ready, &control_socket(id)).map_err(|reason| NodeError::NoKeys { reason })
+    probe::run(Probe::Ready, &control_socket(id)).map_err(|reason| NodeError::NoKeys { reason })
 }
 
 fn drop_privileges() -> Result<(), NodeError> {
-    privileges::reduce()?;
+    privileges::drop_unneeded()?;
     // Without `no_new_privs`, `execve` would restore the dropped capabilities.
     prctl::set_no_new_privs().map_err(NodeError::io("set no_new_privs"))
 }
@@ -225,8 +225,8 @@ fn member_command(sandbox: &Sandbox) -> Command {
         .env(pod::POD_ADDRESSES, addresses.join(","))
         .env(pod::STATE, member_directory(&sandbox.id))
         .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
-        .env(pod::FAILURE_MODE, sandbox.member.failure_mode.word())
-        .envs(sandbox.was_running.then_some((WAS_RUNNING, "true")))
+        .env(pod::FAILURE_MODE, sandbox.member.failure_mode.as_str())
+        .envs(sandbox.was_running.then_some((WAS_RUNNING_ENV, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

@@ -8,14 +8,14 @@ use std::time::Instant;
 use crds::node_member::PodName;
 use crds::pod::{MEMBER_NAME, TUN_NAME};
 use gm_core::node::Takeover;
-use runtime::{lock, tell};
+use runtime::{lock, log_event};
 
 use super::error::NodeError;
 use super::member::{Member, Supervisor};
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
-use crate::netfilter::tcp_conntrack::{Connection, Tracked};
+use crate::netfilter::tcp_conntrack::{Connection, ConntrackTable};
 use crate::{messages, open_connections};
 
 /// The members that this agent runs.
@@ -69,7 +69,7 @@ impl Members {
             self.stop(&sandbox.id);
             netns::run_in(&sandbox.netns, || {
                 let routing = NetworkConfig::default();
-                crate::executor()
+                crate::build_runtime()
                     .map_err(NodeError::io("create an async runtime"))?
                     .block_on(crate::cleanup::remove(MEMBER_NAME, &routing, TUN_NAME))
                     .map_err(|error| NodeError::Cleanup(Box::new(error)))
@@ -101,7 +101,7 @@ impl Members {
             let pod = sandbox.pod.clone();
             match self.add(sandbox) {
                 Ok(member) => takeover.handle_start(member),
-                Err(error) => tell!(&messages::NODE_MEMBER_START_FAILED, %pod, %error),
+                Err(error) => log_event!(&messages::NODE_MEMBER_START_FAILED, %pod, fault = %error),
             }
         }
         if let Some((started, deadline)) = takeover.finish() {
@@ -147,7 +147,7 @@ pub(super) fn adopt_connections(
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
-    let node = Tracked::open().map_err(NodeError::io("open the node's conntrack table"))?;
+    let node = ConntrackTable::open().map_err(NodeError::io("open the node's conntrack table"))?;
     netns::run_in(&sandbox.netns, || {
         open_connections::adopt(&node, &sandbox.addresses, services)
             .map_err(NodeError::io("adopt conntrack entries"))

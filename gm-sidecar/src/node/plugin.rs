@@ -71,7 +71,7 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     };
     if let Err(error) = agent_api::write_message(io::stdout(), &output) {
-        runtime::complain!("getvpn: cannot write the result: {error}");
+        runtime::print_error!("getvpn: cannot write the result: {error}");
         return ExitCode::FAILURE;
     }
     match output {
@@ -133,7 +133,7 @@ fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, Cn
         environment.argument("K8S_POD_UID"),
     ) && let Err(error) = state::save_owner(&id, &uid)
     {
-        runtime::complain!("getvpn: cannot record the owner of the sandbox: {error}");
+        runtime::print_error!("getvpn: cannot record the owner of the sandbox: {error}");
     }
     if let Some(annotation) = config.member_annotation() {
         let sandbox = build_sandbox(environment, annotation, &result)?;
@@ -148,12 +148,12 @@ fn delete(environment: &Environment) {
     if let Some(id) = environment.sandbox_id()
         && let Err(error) = state::remove_owner(&id)
     {
-        runtime::complain!("getvpn: cannot remove the sandbox's owner record: {error}");
+        runtime::print_error!("getvpn: cannot remove the sandbox's owner record: {error}");
     }
     if let Some(id) = environment.member_id()
         && let Err(error) = agent_api::call::<()>(&Request::Remove { id }, AGENT_TIMEOUT)
     {
-        runtime::complain!("getvpn: cannot remove the member: {error}");
+        runtime::print_error!("getvpn: cannot remove the member: {error}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use runtime::tell;
+use runtime::log_event;
 
 use super::error::NodeError;
 use crate::agent_api::{Response, read_message};
@@ -66,7 +66,7 @@ impl Readiness {
             (Ok(()), Ok(())) => {}
             (Err(_), Ok(())) => tracing::info!("installed the CNI plugin"),
             (Err(previous), Err(error)) if previous.to_string() == error.to_string() => {}
-            (_, Err(error)) => tell!(&messages::NODE_PLUGIN_INSTALL_FAILED, %error),
+            (_, Err(error)) => log_event!(&messages::NODE_PLUGIN_INSTALL_FAILED, fault = %error),
         }
         self.installed = result.map_err(Arc::new);
     }
@@ -79,7 +79,7 @@ impl Readiness {
         let was_logged = self.is_removed_repeatedly(now);
         self.removals = [Some(now), self.removals[0]];
         if !was_logged && self.is_removed_repeatedly(now) {
-            tell!(&messages::NODE_PLUGIN_INSTALL_FAILED, error = %NodeError::CniConfigRemoved);
+            log_event!(&messages::NODE_PLUGIN_INSTALL_FAILED, fault = %NodeError::CniConfigRemoved);
         }
     }
 

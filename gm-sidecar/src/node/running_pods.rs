@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crds::node_member::{CHANGES, CHANGES_WAIT_SECONDS, Changes, Joining, Running};
+use crds::node_member::{CHANGES, CHANGES_WAIT_SECONDS, Changes, JoiningPod, RunningPods};
 use crds::pod::ENROLMENT_DIRECTORY;
-use runtime::tell;
+use runtime::log_event;
 
 use super::error::NodeError;
 use super::members::Members;
@@ -13,7 +13,7 @@ use super::netns::{self, Netns};
 use super::state;
 use crate::agent_api::Sandbox;
 use crate::messages;
-use crate::pod::operator::Operator;
+use crate::pod::operator::OperatorClient;
 
 /// Minimum time between requests.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -23,22 +23,22 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Long-polls the operator for changes until `members` is closed. No pod joins or leaves while the
 /// operator is unreachable.
 pub(super) fn sync(members: &Members) -> Result<(), NodeError> {
-    let executor = crate::executor().map_err(NodeError::io("create an async runtime"))?;
-    let operator = Operator::for_agent(Path::new(ENROLMENT_DIRECTORY));
+    let executor = crate::build_runtime().map_err(NodeError::io("create an async runtime"))?;
+    let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
     let mut logged = Vec::new();
     while !members.is_closed() {
         let started = Instant::now();
         members.remove_orphans();
         let pods = state::sandboxes().map(|sandbox| sandbox.pod).collect();
-        let response = executor.block_on(operator.post(CHANGES, &Running { pods }, wait));
+        let response = executor.block_on(operator.post(CHANGES, &RunningPods { pods }, wait));
         let errors = match response {
             Ok(Some(changes)) if !members.is_closed() => apply(members, changes),
             Ok(_) => Vec::new(),
             Err(error) => vec![error.to_string()],
         };
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
-            tell!(&messages::NODE_SYNC_FAILED, error);
+            log_event!(&messages::NODE_SYNC_FAILED, fault = error);
         }
         let interval = if errors.is_empty() {
             MIN_POLL_INTERVAL
@@ -79,7 +79,7 @@ fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
     errors
 }
 
-fn build_sandbox(joining: Joining, namespaces: &[Netns]) -> Result<Sandbox, NodeError> {
+fn build_sandbox(joining: JoiningPod, namespaces: &[Netns]) -> Result<Sandbox, NodeError> {
     let netns = netns::find_for_pod(namespaces, &joining.pod.uid, &joining.addresses)?;
     Ok(Sandbox {
         id: netns.id.clone(),

@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use runtime::tell;
+use runtime::log_event;
 
 use super::error::NodeError;
 use crate::agent_api::Sandbox;
@@ -59,7 +59,7 @@ pub(super) fn save_sandbox(directory: &Path, sandbox: &Sandbox) -> Result<(), No
     if load_sandbox(directory).as_ref() == Some(sandbox) {
         return Ok(());
     }
-    crate::private_directory(directory)
+    crate::create_private_dir(directory)
         .and_then(|()| fs::write(directory.join(SANDBOX_FILE), serde_json::to_vec(sandbox)?))
         .map_err(NodeError::file(directory))
 }
@@ -71,7 +71,7 @@ fn owners_directory() -> PathBuf {
 /// Records which pod owns a network namespace, whether or not that pod is a member.
 pub(super) fn save_owner(id: &str, uid: &str) -> Result<(), NodeError> {
     let path = owners_directory().join(id);
-    crate::private_directory(&owners_directory())
+    crate::create_private_dir(&owners_directory())
         .and_then(|()| fs::write(&path, uid))
         .map_err(NodeError::file(&path))
 }
@@ -124,7 +124,7 @@ fn ok_or_log<T>(path: &Path, result: io::Result<T>) -> Option<T> {
     if let Err(error) = &result
         && error.kind() != io::ErrorKind::NotFound
     {
-        tell!(&messages::NODE_FILE_FAILED, path = %path.display(), %error);
+        log_event!(&messages::NODE_FILE_FAILED, path = %path.display(), %error);
     }
     result.ok()
 }

@@ -12,7 +12,7 @@ use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
-use runtime::{tell, tls};
+use runtime::{log_event, tls};
 use rustls::ClientConfig;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -81,7 +81,7 @@ enum QueryError {
 pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     poll_until(deadline, is_replaced, || {
-        crate::executor()?.block_on(query())
+        crate::build_runtime()?.block_on(query())
     })
 }
 
@@ -97,7 +97,7 @@ fn poll_until(
             Ok(_) if Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
             Ok(state) => return state == DaemonSetState::Unauthorized && !is_replaced(),
             Err(error) => {
-                tell!(&messages::NODE_UNINSTALL_CHECK_FAILED, %error);
+                log_event!(&messages::NODE_UNINSTALL_CHECK_FAILED, %error);
                 return false;
             }
         }
@@ -119,7 +119,9 @@ async fn query() -> Result<DaemonSetState, QueryError> {
     )?;
     let config = ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(tls::trust(&Path::new(CREDENTIALS).join("ca.crt"))?)
+        .with_root_certificates(tls::load_root_store(
+            &Path::new(CREDENTIALS).join("ca.crt"),
+        )?)
         .with_no_client_auth();
     let connector = TlsConnector::from(Arc::new(config));
     let stream = timeout(IO_TIMEOUT, TcpStream::connect(address)).await??;

@@ -15,14 +15,14 @@ use crate::netlink;
 
 /// The TCP sockets of a pod.
 #[derive(Default)]
-pub(crate) struct Sockets {
+pub(crate) struct TcpSockets {
     /// Established or half-closed connections to other hosts, with the pod as the source.
     pub(crate) open: BTreeSet<Connection>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,
 }
 
-impl Sockets {
+impl TcpSockets {
     pub(crate) fn list() -> io::Result<Self> {
         let (socket, mut sockets) = (netlink::connect(NETLINK_SOCK_DIAG)?, Self::default());
         let half_closed = || StateFlags::FIN_WAIT1 | StateFlags::FIN_WAIT2 | StateFlags::CLOSE_WAIT;

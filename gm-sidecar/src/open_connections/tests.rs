@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::*;
-use crate::test_netns::{in_own_network, ip};
+use crate::test_netns::{in_new_netns, ip};
 
 /// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
 type Addresses = (&'static str, &'static str, &'static str, &'static str);
@@ -70,7 +70,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
             .parse::<IpAddr>()
             .expect("an address")
     };
-    let header = words(Family::of(service.ip())).0;
+    let header = family_keywords(Family::from_address(service.ip())).0;
     let translate = |hook: &str| {
         let rule = format!(
             "{header} daddr {} dnat to numgen random mod 2 map {{ 0: {servers}2, 1: {servers}3 }}",
@@ -90,10 +90,10 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     node.enter();
     translate("prerouting");
     filter("invalid", "forward", "ct state invalid drop");
-    let of_node = Tracked::open().expect("opened");
+    let node_conntrack = ConntrackTable::open().expect("opened");
     server.connect_to(&node, "server", servers, length);
     let listener = TcpListener::bind("[::]:80").expect("a server");
-    let unrelated = Tracked::open().expect("opened");
+    let unrelated = ConntrackTable::open().expect("opened");
     client.connect_to(&node, "client", clients, length);
     let connect = |to| {
         (
@@ -114,7 +114,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         200
     );
     std::thread::scope(|scope| {
-        let adopting = scope.spawn(|| adopt(&of_node, &own, &services));
+        let adopting = scope.spawn(|| adopt(&node_conntrack, &own, &services));
         while !adopting.is_finished() {
             exchange(&connections, 1);
         }
@@ -140,12 +140,12 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
             .expect("set");
     }
     release("pod").expect("released");
-    assert!(!has_table(TableFamily::Inet, &table("pod")));
+    assert!(!has_table(TableFamily::Inet, &table_name("pod")));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets() {
-    in_own_network(|| join_and_leave(("10.1.0.", "10.2.0.", "24", "10.96.0.7")));
-    in_own_network(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
+    in_new_netns(|| join_and_leave(("10.1.0.", "10.2.0.", "24", "10.96.0.7")));
+    in_new_netns(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
 }

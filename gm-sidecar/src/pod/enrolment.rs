@@ -3,73 +3,73 @@
 use std::time::{Duration, Instant};
 
 use crds::enrolment::{
-    ENROL, EnrolAnswer, EnrolRequest, GroupOrigin, GroupReport, MOST_WAIT_SECONDS, MemberReport,
-    WATCH, WatchAnswer, WatchRequest,
+    ENROL, EnrolRequest, EnrolResponse, GroupOrigin, GroupReport, MAX_WAIT_SECONDS, MemberReport,
+    WATCH, WatchRequest, WatchResponse,
 };
-use crds::pod as place;
+use crds::pod as pod_layout;
 use gm_core::member::FailureKind;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use super::feed::Subscriptions;
-use super::operator::Operator;
-use super::{PodError, Surroundings, state, trust};
+use super::operator::OperatorClient;
+use super::{PodEnvironment, PodError, state, trust};
 use crate::config::Config;
 use crate::control::report::Report;
 use crate::credentials;
 use crate::metrics::LatestReport;
-use crate::renewal::Renewal;
-use crate::runner::Update;
+use crate::renewal::CredentialWatcher;
+use crate::runner::ConfigUpdate;
 use crate::tables::Tables;
 
 /// Retry delay after the first failure.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum retry delay before the first configuration. Kept short because the pod cannot start
 /// until then.
-const LONGEST_FIRST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 /// Minimum interval between requests to the operator, regardless of the response.
-const LEAST_PERIOD: Duration = Duration::from_secs(1);
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a changed status report is sent to the operator.
-const WAIT: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum age of a certificate before a key server's rejection triggers its renewal.
-const REFUSED_AGE: Duration = Duration::from_secs(60);
+const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
 /// How long to wait for the groups' feeds before applying a configuration. Longer than the
 /// operator's leader election takes.
 const FEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
-type Problem = Box<dyn std::error::Error + Send + Sync>;
+type AttemptError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The member's side of enrolment.
 pub(super) struct Enrolment {
-    surroundings: Surroundings,
-    operator: Operator,
+    pod_env: PodEnvironment,
+    operator: OperatorClient,
     subscriptions: Subscriptions,
     latest: LatestReport,
     key: KeyPair,
-    request: String,
+    csr_pem: String,
     revision: String,
     /// Origins of the configured groups, used to detect that a group was recreated.
     origins: Vec<GroupOrigin>,
     renew_at: Option<Instant>,
     enrolled_at: Instant,
     /// Watcher for the credential files of the current configuration.
-    files: Option<Renewal>,
+    credential_watcher: Option<CredentialWatcher>,
 }
 
 impl Enrolment {
     /// Generates the pod's private key and certificate request without contacting the operator.
     pub(super) fn new(
-        surroundings: Surroundings,
-        operator: Operator,
+        pod_env: PodEnvironment,
+        operator: OperatorClient,
         tables: Tables,
         latest: LatestReport,
     ) -> Result<Self, PodError> {
-        let failed = |error: rcgen::Error| PodError::Request(error.to_string());
+        let failed = |error: rcgen::Error| PodError::CertificateRequest(error.to_string());
         let key = KeyPair::generate().map_err(failed)?;
-        let identity = place::identity(&surroundings.name, &surroundings.namespace);
+        let identity = pod_layout::identity(&pod_env.name, &pod_env.namespace);
         let mut parameters = CertificateParams::new(vec![identity]).map_err(failed)?;
         parameters.distinguished_name = DistinguishedName::new();
         let request = parameters
@@ -77,66 +77,66 @@ impl Enrolment {
             .and_then(|request| request.pem())
             .map_err(failed)?;
         Ok(Self {
-            subscriptions: Subscriptions::new(tables, surroundings.on_node.clone()),
-            surroundings,
+            subscriptions: Subscriptions::new(tables, pod_env.on_node.clone()),
+            pod_env,
             operator,
             latest,
             key,
-            request,
+            csr_pem: request,
             revision: String::new(),
             origins: Vec::new(),
             renew_at: None,
             enrolled_at: runtime::clock::now(),
-            files: None,
+            credential_watcher: None,
         })
     }
 
     /// Enrols, retrying until the operator returns a usable configuration.
-    pub(super) async fn first(&mut self) -> Result<Update, PodError> {
+    pub(super) async fn initial_config(&mut self) -> Result<ConfigUpdate, PodError> {
         state::write_key(
-            &self.surroundings.state,
+            &self.pod_env.state_dir,
             &Zeroizing::new(self.key.serialize_pem()),
         )?;
-        let mut pause = FIRST_PAUSE;
-        let mut said = String::new();
+        let mut backoff = INITIAL_BACKOFF;
+        let mut last_logged = String::new();
         loop {
             let problem = match self.enrol().await {
                 Ok(update) if self.wait_for_feeds().await => return Ok(update),
                 Ok(_) => "the operator has not sent the roster and the Services".to_owned(),
                 Err(problem) => problem.to_string(),
             };
-            if problem != said {
+            if problem != last_logged {
                 tracing::warn!(problem, "not enrolled yet; retrying");
-                said = problem;
+                last_logged = problem;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_FIRST_PAUSE);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_STARTUP_BACKOFF);
         }
     }
 
     /// Waits for every group's roster and Services. Returns `false` on timeout.
     async fn wait_for_feeds(&self) -> bool {
-        let synchronized = self.subscriptions.synchronized();
+        let synchronized = self.subscriptions.wait_for_sync();
         tokio::time::timeout(FEED_TIMEOUT, synchronized)
             .await
             .is_ok()
     }
 
-    async fn enrol(&mut self) -> Result<Update, Problem> {
+    async fn enrol(&mut self) -> Result<ConfigUpdate, AttemptError> {
         let request = EnrolRequest {
             version: runtime::version::number().to_owned(),
-            certificate_request: self.request.clone(),
+            certificate_request: self.csr_pem.clone(),
             group_ids: self.report().group_ids(),
         };
-        let answer = self.operator.post(ENROL, &request, Duration::ZERO).await?;
-        let answer: EnrolAnswer = answer.ok_or("the operator returned an empty response")?;
-        state::write_certificates(&self.surroundings.state, &answer.certificates)?;
-        if self.operator.follow(&answer.authorities) {
-            state::write_authorities(&self.surroundings.state, &answer.authorities)?;
+        let response = self.operator.post(ENROL, &request, Duration::ZERO).await?;
+        let response: EnrolResponse = response.ok_or("the operator returned an empty response")?;
+        state::write_certificates(&self.pod_env.state_dir, &response.certificates)?;
+        if self.operator.update_ca_pins(&response.authorities) {
+            state::write_ca_pins(&self.pod_env.state_dir, &response.authorities)?;
         }
         self.enrolled_at = runtime::clock::now();
-        self.renew_at = Some(self.enrolled_at + Duration::from_secs(answer.renew_after_seconds));
-        let update = self.understand(&answer.configured)?;
+        self.renew_at = Some(self.enrolled_at + Duration::from_secs(response.renew_after_seconds));
+        let update = self.apply_response(&response.configured)?;
         tracing::info!(
             revision = self.revision,
             groups = update.settings.len(),
@@ -147,102 +147,104 @@ impl Enrolment {
 
     /// Parses the configuration in `response`, loads its credentials and updates the feed
     /// subscriptions.
-    fn understand(&mut self, answer: &WatchAnswer) -> Result<Update, Problem> {
-        let text = answer.configuration.to_string();
-        let base = &self.surroundings.state;
+    fn apply_response(&mut self, response: &WatchResponse) -> Result<ConfigUpdate, AttemptError> {
+        let text = response.configuration.to_string();
+        let base = &self.pod_env.state_dir;
         let mut config = Config::parse(&text, &base.join("configuration"))?;
         config.base.clone_from(base);
-        config.control_socket = Some(self.surroundings.control_socket());
-        let Surroundings {
+        config.control_socket = Some(self.pod_env.control_socket());
+        let PodEnvironment {
             interfaces,
             failure_mode,
             ..
-        } = &self.surroundings;
-        trust::keep_closed(&mut config, interfaces, *failure_mode);
-        let files = Renewal::new(&config);
+        } = &self.pod_env;
+        trust::enforce_minimum_protection(&mut config, interfaces, *failure_mode);
+        let files = CredentialWatcher::new(&config);
         let settings = credentials::group_settings(&config)?;
-        self.files = Some(files);
+        self.credential_watcher = Some(files);
         self.subscriptions
-            .update(answer.feed.as_ref(), &self.operator);
-        self.revision.clone_from(&answer.revision);
-        let made_anew = self.made_anew(answer);
+            .update(response.feed.as_ref(), &self.operator);
+        self.revision.clone_from(&response.revision);
+        let recreated_groups = self.recreated_groups(response);
         // Older operators send no origins, so keep the known origins in that case.
-        if !answer.origins.is_empty() {
-            self.origins.clone_from(&answer.origins);
+        if !response.origins.is_empty() {
+            self.origins.clone_from(&response.origins);
         }
-        Ok(Update {
+        Ok(ConfigUpdate {
             config,
             settings,
-            made_anew,
+            recreated_groups,
         })
     }
 
     /// Returns the IDs of the groups whose origin in `response` has changed, meaning that they were
     /// deleted and recreated.
-    fn made_anew(&self, answer: &WatchAnswer) -> Vec<u32> {
+    fn recreated_groups(&self, response: &WatchResponse) -> Vec<u32> {
         let differs = |now: &&GroupOrigin| {
             let mut known = self.origins.iter();
             known.any(|it| it.group_id == now.group_id && it.origin != now.origin)
         };
-        let again = answer.origins.iter().filter(differs);
-        again.map(|group| group.group_id).collect()
+        let recreated = response.origins.iter().filter(differs);
+        recreated.map(|group| group.group_id).collect()
     }
 
     /// Sends each new configuration to `updates` and renews certificates when due. Runs until the
     /// channel closes.
-    pub(super) async fn follow(mut self, updates: mpsc::Sender<Update>) {
-        let mut pause = FIRST_PAUSE;
+    pub(super) async fn watch(mut self, updates: mpsc::Sender<ConfigUpdate>) {
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let now = runtime::clock::now();
             let due = self.renew_at.is_none_or(|at| now >= at)
-                || renewal_helps(&self.latest.get(), now.duration_since(self.enrolled_at));
+                || should_renew_early(&self.latest.get(), now.duration_since(self.enrolled_at));
             let result = if due {
                 self.enrol().await.map(Some)
             } else {
-                self.wait().await
+                self.long_poll().await
             };
-            let news = match result {
-                Ok(news) => {
-                    pause = FIRST_PAUSE;
-                    news
+            let new_config = match result {
+                Ok(new_config) => {
+                    backoff = INITIAL_BACKOFF;
+                    new_config
                 }
                 Err(problem) => {
                     tracing::warn!(
                         problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
                     );
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(LONGEST_PAUSE);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                     None
                 }
             };
-            if let Some(update) = news.or_else(|| self.replaced()) {
+            if let Some(update) = new_config.or_else(|| self.reload_credentials()) {
                 self.wait_for_feeds().await;
                 if updates.send(update).await.is_err() {
                     return;
                 }
             }
-            tokio::time::sleep_until((now + LEAST_PERIOD).into()).await;
+            tokio::time::sleep_until((now + MIN_REQUEST_INTERVAL).into()).await;
         }
     }
 
     /// Returns the current configuration with reloaded credentials if their files changed. The
     /// operator does not notify members when a user replaces a pre-shared key in a Secret.
-    fn replaced(&mut self) -> Option<Update> {
-        self.files.as_mut().and_then(Renewal::renewed)
+    fn reload_credentials(&mut self) -> Option<ConfigUpdate> {
+        self.credential_watcher
+            .as_mut()
+            .and_then(CredentialWatcher::reload_if_changed)
     }
 
-    async fn wait(&mut self) -> Result<Option<Update>, Problem> {
+    async fn long_poll(&mut self) -> Result<Option<ConfigUpdate>, AttemptError> {
         // A sidecar uses shorter polls, because it checks for a new pre-shared key after each
         // request.
-        let longest = match self.surroundings.on_node {
-            Some(_) => Duration::from_secs(MOST_WAIT_SECONDS.into()),
-            None => WAIT,
+        let max_wait = match self.pod_env.on_node {
+            Some(_) => Duration::from_secs(MAX_WAIT_SECONDS.into()),
+            None => REPORT_INTERVAL,
         };
-        let left = self.renew_at.map_or(longest, |at| {
+        let until_renewal = self.renew_at.map_or(max_wait, |at| {
             at.saturating_duration_since(runtime::clock::now())
         });
-        let wait = left.clamp(Duration::from_secs(1), longest);
+        let wait = until_renewal.clamp(Duration::from_secs(1), max_wait);
         let request = WatchRequest {
             revision: self.revision.clone(),
             wait_seconds: u32::try_from(wait.as_secs()).unwrap_or(1),
@@ -250,37 +252,39 @@ impl Enrolment {
         };
         let outdated = async {
             loop {
-                tokio::time::sleep(WAIT).await;
-                if self.report() != request.report || renewal_helps(&self.latest.get(), WAIT) {
+                tokio::time::sleep(REPORT_INTERVAL).await;
+                if self.report() != request.report
+                    || should_renew_early(&self.latest.get(), REPORT_INTERVAL)
+                {
                     break;
                 }
             }
         };
-        let answer = tokio::select! {
-            answer = self.operator.post(WATCH, &request, wait) => answer?,
+        let response = tokio::select! {
+            response = self.operator.post(WATCH, &request, wait) => response?,
             () = outdated => None,
         };
-        let Some(answer) = answer else {
+        let Some(response) = response else {
             return Ok(None);
         };
         // Enrol again for a new group, and for a recreated group, which may have different CAs.
-        if self.lacks_certificate(&answer) || !self.made_anew(&answer).is_empty() {
+        if self.lacks_certificate(&response) || !self.recreated_groups(&response).is_empty() {
             return self.enrol().await.map(Some);
         }
-        let update = self.understand(&answer)?;
+        let update = self.apply_response(&response)?;
         tracing::info!(revision = self.revision, "received a new configuration");
         Ok(Some(update))
     }
 
     /// Returns whether the configuration has a group for which the member has no certificate. This
     /// happens when a group selects an already running pod.
-    fn lacks_certificate(&self, answer: &WatchAnswer) -> bool {
-        let groups = answer.configuration["groups"].as_array();
+    fn lacks_certificate(&self, response: &WatchResponse) -> bool {
+        let groups = response.configuration["groups"].as_array();
         let files = groups.into_iter().flatten().filter_map(|group| {
             let certificate = &group["authentication"]["certificate"];
             certificate["chainFile"].as_str()
         });
-        let state = &self.surroundings.state;
+        let state = &self.pod_env.state_dir;
         files.into_iter().any(|file| !state.join(file).exists())
     }
 
@@ -306,10 +310,11 @@ impl Enrolment {
 
 /// Returns whether to renew the certificate because the key servers reject it. Applies even while
 /// the member still has valid keys.
-fn renewal_helps(report: &Report, age: Duration) -> bool {
-    let refused = Some(FailureKind::AuthenticationFailed.label());
+fn should_renew_early(report: &Report, age: Duration) -> bool {
+    let rejected = Some(FailureKind::AuthenticationFailed.label());
     let mut groups = report.groups.iter();
-    age >= REFUSED_AGE && groups.any(|group| group.last_failure.as_deref() == refused)
+    age >= MIN_AGE_FOR_EARLY_RENEWAL
+        && groups.any(|group| group.last_failure.as_deref() == rejected)
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::OnNode;
-use super::operator::Operator;
+use super::NodePlacement;
+use super::operator::OperatorClient;
 use crate::tables::Tables;
 
 /// Delay before the first reconnection attempt.
@@ -61,13 +61,13 @@ pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
 /// The running feed subscriptions, which are cancelled on drop.
 pub(super) struct Subscriptions {
     tables: Tables,
-    on_node: Option<OnNode>,
+    on_node: Option<NodePlacement>,
     running: BTreeMap<(u32, String), AbortHandle>,
     tasks: JoinSet<()>,
 }
 
 impl Subscriptions {
-    pub(super) fn new(tables: Tables, on_node: Option<OnNode>) -> Self {
+    pub(super) fn new(tables: Tables, on_node: Option<NodePlacement>) -> Self {
         Self {
             tables,
             on_node,
@@ -77,8 +77,8 @@ impl Subscriptions {
     }
 
     /// Starts and cancels subscriptions to match `settings`.
-    pub(super) fn update(&mut self, settings: Option<&Settings>, operator: &Operator) {
-        self.tables.follow(settings.cloned());
+    pub(super) fn update(&mut self, settings: Option<&Settings>, operator: &OperatorClient) {
+        self.tables.set_feed_settings(settings.cloned());
         let mut old = std::mem::take(&mut self.running);
         for group in settings.iter().flat_map(|it| &it.groups) {
             let key = (group.group_id, group.name.clone());
@@ -100,16 +100,16 @@ impl Subscriptions {
     }
 
     /// Waits until every group has sent a snapshot.
-    pub(super) async fn synchronized(&self) {
-        self.tables.synchronized().await;
+    pub(super) async fn wait_for_sync(&self) {
+        self.tables.wait_for_sync().await;
     }
 }
 
 struct Subscription {
     group: crds::feed::Group,
     tables: Tables,
-    operator: Operator,
-    on_node: Option<OnNode>,
+    operator: OperatorClient,
+    on_node: Option<NodePlacement>,
 }
 
 impl Subscription {
@@ -164,7 +164,7 @@ impl Subscription {
         // updates from this stream are being applied to the kernel.
         let join = async {
             acknowledged.notified().await;
-            self.tables.started().await;
+            self.tables.wait_until_started().await;
             let confirmed = self.tables.is_confirmed(group_id);
             send(&Request::Join(Join { confirmed, ..join }))?;
             // Resend the report, because reports sent before the join were ignored.
@@ -172,7 +172,7 @@ impl Subscription {
             loop {
                 send_report()?;
                 let last = *lock(&last_report);
-                self.tables.reported(last).await;
+                self.tables.wait_for_report(last).await;
             }
         };
         tokio::select! {

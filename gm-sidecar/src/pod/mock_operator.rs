@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use crds::pod as place;
+use crds::pod as pod_layout;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use runtime::https::{self, Endpoint, LONGEST_PAUSE};
+use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, Endpoint};
 use runtime::shutdown::Shutdown;
 use rustls::ServerConfig;
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -17,11 +17,11 @@ use tokio::sync::watch;
 /// Serves `router` as `operator.test` with a new CA and writes the enrolment files to `directory`.
 /// Returns the CA's fingerprint.
 pub(super) async fn start(directory: &Path, router: Router) -> String {
-    let authority_key = KeyPair::generate().expect("a key");
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    let certificate = authority.self_signed(&authority_key).expect("signed");
-    let issuer = Issuer::new(authority, authority_key);
+    let ca_key = KeyPair::generate().expect("a key");
+    let mut ca_params = CertificateParams::default();
+    ca_params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let certificate = ca_params.self_signed(&ca_key).expect("signed");
+    let issuer = Issuer::new(ca_params, ca_key);
     let key = KeyPair::generate().expect("a key");
     let own = CertificateParams::new(vec!["operator.test".to_owned()]).expect("a name");
     let own = own.signed_by(&key, &issuer).expect("signed");
@@ -35,18 +35,18 @@ pub(super) async fn start(directory: &Path, router: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     for (file, text) in [
-        (place::ENDPOINT_FILE, address.as_str()),
-        (place::SERVER_NAME_FILE, "operator.test"),
-        (place::TRUST_FILE, &certificate.pem()),
-        (place::TOKEN_FILE, "a token"),
+        (pod_layout::ENDPOINT_FILE, address.as_str()),
+        (pod_layout::SERVER_NAME_FILE, "operator.test"),
+        (pod_layout::TRUST_FILE, &certificate.pem()),
+        (pod_layout::TOKEN_FILE, "a token"),
     ] {
         std::fs::write(directory.join(file), text).expect("written");
     }
     let endpoint = Endpoint {
         name: "stand-in",
-        most_connections: 8,
-        longest_pause: LONGEST_PAUSE,
-        longest_connection: Duration::from_secs(60),
+        max_connections: 8,
+        idle_timeout: DEFAULT_IDLE_TIMEOUT,
+        max_connection_age: Duration::from_secs(60),
     };
     tokio::spawn(async move {
         let (_sender, tls) = watch::channel(Arc::new(tls));

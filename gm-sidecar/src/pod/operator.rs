@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS, Refusal};
+use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS, RejectionBody};
 use crds::feed;
 use crds::node_member::{FOR_POD, POD_ADDRESSES};
-use crds::pod as place;
+use crds::pod as pod_layout;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -28,19 +28,19 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use super::OnNode;
-use super::trust::Trust;
+use super::NodePlacement;
+use super::trust::OperatorTrust;
 use crate::network;
 
 /// Timeout for the TCP connection and the TLS handshake.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a response, in addition to the requested long-poll duration.
-const ANSWER: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Idle time before TCP keepalive probes start. The probes detect a dead operator node during long
 /// polls, which can last minutes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Maximum size of a response body.
-const LARGEST: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// Maximum number of consecutive connections to try in order to reach the leader among the
 /// operator's replicas.
 const LEADER_ATTEMPTS: usize = 12;
@@ -48,19 +48,19 @@ const LEADER_ATTEMPTS: usize = 12;
 /// Client for the enrolment endpoint. Rereads its files for every request, because the kubelet
 /// rotates the token and the operator rotates its CA.
 #[derive(Clone)]
-pub struct Operator {
+pub struct OperatorClient {
     directory: PathBuf,
     mark: u32,
-    trust: Arc<Mutex<Trust>>,
+    trust: Arc<Mutex<OperatorTrust>>,
     /// Pod on whose behalf requests are made with the node agent's token.
-    on_node: Option<OnNode>,
+    on_node: Option<NodePlacement>,
     /// Endpoint address of the last connection attempt.
-    place: watch::Sender<Option<SocketAddr>>,
+    address: watch::Sender<Option<SocketAddr>>,
 }
 
 /// Error from a request to the operator.
 #[derive(Debug, thiserror::Error)]
-pub enum Unanswered {
+pub enum OperatorError {
     /// The request failed without a valid response. A retry may succeed.
     #[error("request to the operator failed: {0}")]
     Unreachable(String),
@@ -68,45 +68,45 @@ pub enum Unanswered {
     #[error("{0}")]
     NotReady(String),
     #[error("the operator rejected the request: {reason}: {message}")]
-    Refused { reason: String, message: String },
+    Rejected { reason: String, message: String },
 }
 
-fn failed(cause: impl ToString) -> Unanswered {
-    Unanswered::Unreachable(cause.to_string())
+fn request_error(cause: impl ToString) -> OperatorError {
+    OperatorError::Unreachable(cause.to_string())
 }
 
-impl Operator {
-    pub(super) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
+impl OperatorClient {
+    pub(super) fn new(directory: &Path, mark: u32, trust: OperatorTrust) -> Self {
         Self {
             directory: directory.to_owned(),
             mark,
             trust: Arc::new(Mutex::new(trust)),
             on_node: None,
-            place: watch::Sender::default(),
+            address: watch::Sender::default(),
         }
     }
 
     /// Returns the client of a node agent, which trusts the files in `directory`.
     pub fn for_agent(directory: &Path) -> Self {
-        Self::new(directory, 0, Trust::default())
+        Self::new(directory, 0, OperatorTrust::default())
     }
 
     /// Makes requests on behalf of a pod, authenticated with the token of its node's agent.
-    pub fn on_node(self, on_node: Option<OnNode>) -> Self {
+    pub fn on_behalf_of(self, on_node: Option<NodePlacement>) -> Self {
         Self { on_node, ..self }
     }
 
     /// Updates the pinned CA fingerprints to those that the operator reported. Returns whether they
     /// changed.
-    pub(super) fn follow(&self, authorities: &[String]) -> bool {
-        lock(&self.trust).follow(authorities)
+    pub(super) fn update_ca_pins(&self, ca_fingerprints: &[String]) -> bool {
+        lock(&self.trust).update_pins(ca_fingerprints)
     }
 
     /// Subscribes to the endpoint's address, which is `None` before the first request. Reinstalling
     /// the operator changes the address. The firewall must then be updated, because it accepts
     /// responses from only one address.
-    pub(super) fn place(&self) -> watch::Receiver<Option<SocketAddr>> {
-        self.place.subscribe()
+    pub(super) fn watch_address(&self) -> watch::Receiver<Option<SocketAddr>> {
+        self.address.subscribe()
     }
 
     /// Posts `body` as JSON. Returns `None` for 204 No Content. `wait` is the long-poll duration
@@ -116,9 +116,9 @@ impl Operator {
         path: &str,
         body: &impl Serialize,
         wait: Duration,
-    ) -> Result<Option<A>, Unanswered> {
+    ) -> Result<Option<A>, OperatorError> {
         let exchange = async {
-            let body = serde_json::to_vec(body).map_err(failed)?;
+            let body = serde_json::to_vec(body).map_err(request_error)?;
             let next_hops = network::next_hops().await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
                 Vec::new()
@@ -137,13 +137,13 @@ impl Operator {
                     .header(POD_ADDRESSES, &on_node.addresses);
             }
             let response = self.send(request, body).await?;
-            understood(response.status(), &read_body(response).await?)
+            parse_response(response.status(), &read_body(response).await?)
         };
-        timeout(wait.saturating_add(ANSWER), exchange).await
+        timeout(wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
     }
 
     /// Opens the feed of a group.
-    pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, Unanswered> {
+    pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, OperatorError> {
         let subscribe = async {
             for _ in 0..LEADER_ATTEMPTS {
                 let request = Request::builder()
@@ -155,20 +155,20 @@ impl Operator {
                 let status = response.status();
                 if status == StatusCode::SWITCHING_PROTOCOLS {
                     let upgraded = hyper::upgrade::on(response).await;
-                    return upgraded.map(TokioIo::new).map_err(failed);
+                    return upgraded.map(TokioIo::new).map_err(request_error);
                 }
                 let body = read_body(response).await?;
-                let refusal = serde_json::from_slice::<Refusal>(&body);
+                let rejection = serde_json::from_slice::<RejectionBody>(&body);
                 // Also retry on 404, which a replica of an older release returns for this route.
                 if status != StatusCode::NOT_FOUND
-                    && !refusal.is_ok_and(|it| it.reason == feed::NOT_LEADER)
+                    && !rejection.is_ok_and(|it| it.reason == feed::NOT_LEADER)
                 {
-                    understood::<()>(status, &body)?;
+                    parse_response::<()>(status, &body)?;
                 }
             }
-            Err(failed("cannot reach the leader replica"))
+            Err(request_error("cannot reach the leader replica"))
         };
-        timeout(ANSWER, subscribe).await
+        timeout(RESPONSE_TIMEOUT, subscribe).await
     }
 
     /// Sends a request with our token on a new connection.
@@ -176,77 +176,82 @@ impl Operator {
         &self,
         request: http::request::Builder,
         body: Vec<u8>,
-    ) -> Result<Response<Incoming>, Unanswered> {
-        let token = Zeroizing::new(self.file(place::TOKEN_FILE)?);
+    ) -> Result<Response<Incoming>, OperatorError> {
+        let token = Zeroizing::new(self.read_file(pod_layout::TOKEN_FILE)?);
         let stream = self.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(failed)?;
+            .map_err(request_error)?;
         let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
         let mut authorization = header::HeaderValue::from_str(&authorization)
-            .map_err(|_| failed("the token is not a valid HTTP header value"))?;
+            .map_err(|_| request_error("the token is not a valid HTTP header value"))?;
         authorization.set_sensitive(true);
         let request = request
             .method(Method::POST)
             .header(header::HOST, "enrolment")
             .header(header::AUTHORIZATION, authorization)
             .body(Full::new(Bytes::from(body)))
-            .map_err(failed)?;
+            .map_err(request_error)?;
         // The connection task exits after the response. Its errors surface through `send_request`.
         tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(failed)
+        sender.send_request(request).await.map_err(request_error)
     }
 
-    async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Unanswered> {
-        let failed_at = |what: &str, error: &dyn Display| failed(format!("{what}: {error}"));
+    async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, OperatorError> {
+        let failed_at = |what: &str, error: &dyn Display| request_error(format!("{what}: {error}"));
         let endpoint: SocketAddr = self
-            .file(place::ENDPOINT_FILE)?
+            .read_file(pod_layout::ENDPOINT_FILE)?
             .trim()
             .parse()
-            .map_err(|error| failed_at(place::ENDPOINT_FILE, &error))?;
-        self.place
+            .map_err(|error| failed_at(pod_layout::ENDPOINT_FILE, &error))?;
+        self.address
             .send_if_modified(|known| known.replace(endpoint) != Some(endpoint));
         let pinned = lock(&self.trust).clone();
         let name = match &pinned.name {
             Some(name) => name.clone(),
-            None => self.file(place::SERVER_NAME_FILE)?,
+            None => self.read_file(pod_layout::SERVER_NAME_FILE)?,
         };
         let name = ServerName::try_from(name.trim().to_owned())
-            .map_err(|error| failed_at(place::SERVER_NAME_FILE, &error))?;
-        let trust = self.file(place::TRUST_FILE)?;
-        let config = tls(&trust, &pinned).map_err(|error| failed_at(place::TRUST_FILE, &error))?;
+            .map_err(|error| failed_at(pod_layout::SERVER_NAME_FILE, &error))?;
+        let trust = self.read_file(pod_layout::TRUST_FILE)?;
+        let config = tls_config(&trust, &pinned)
+            .map_err(|error| failed_at(pod_layout::TRUST_FILE, &error))?;
         let connect = async {
-            let stream = marked(endpoint, self.mark)?.connect(endpoint).await?;
+            let stream = marked_socket(endpoint, self.mark)?
+                .connect(endpoint)
+                .await?;
             TlsConnector::from(config).connect(name, stream).await
         };
-        match tokio::time::timeout(CONNECT, connect).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(result) => result.map_err(|error| failed_at(&endpoint.to_string(), &error)),
-            Err(_) => Err(failed(format!("{endpoint}: connection timed out"))),
+            Err(_) => Err(request_error(format!("{endpoint}: connection timed out"))),
         }
     }
 
-    fn file(&self, name: &str) -> Result<String, Unanswered> {
+    fn read_file(&self, name: &str) -> Result<String, OperatorError> {
         let path = self.directory.join(name);
         std::fs::read_to_string(&path)
-            .map_err(|error| failed(format!("{}: {error}", path.display())))
+            .map_err(|error| request_error(format!("{}: {error}", path.display())))
     }
 }
 
 async fn timeout<T>(
     limit: Duration,
-    request: impl Future<Output = Result<T, Unanswered>>,
-) -> Result<T, Unanswered> {
+    request: impl Future<Output = Result<T, OperatorError>>,
+) -> Result<T, OperatorError> {
     let result = tokio::time::timeout(limit, request).await;
-    result.map_err(|_| failed("timed out waiting for a response"))?
+    result.map_err(|_| request_error("timed out waiting for a response"))?
 }
 
-async fn read_body(response: Response<Incoming>) -> Result<Bytes, Unanswered> {
-    let body = Limited::new(response.into_body(), LARGEST).collect().await;
-    Ok(body.map_err(failed)?.to_bytes())
+async fn read_body(response: Response<Incoming>) -> Result<Bytes, OperatorError> {
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
+        .collect()
+        .await;
+    Ok(body.map_err(request_error)?.to_bytes())
 }
 
 /// Opens a TCP socket with `mark` set, so that its packets pass the firewall.
-fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
+fn marked_socket(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     let socket = Socket::new(
         Domain::for_address(remote),
         Type::STREAM,
@@ -261,48 +266,48 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     socket.set_tcp_keepalive(
         &TcpKeepalive::new()
             .with_time(KEEPALIVE)
-            .with_interval(CONNECT),
+            .with_interval(CONNECT_TIMEOUT),
     )?;
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
 /// Builds a TLS client configuration that trusts the CAs in the PEM `ca_bundle` that match the pins
 /// in `trust`.
-fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
-    let mut roots = pem::certificates(listed.as_bytes(), place::TRUST_FILE)?;
-    roots.retain(|certificate| trust.covers(certificate));
-    if roots.is_empty() && !trust.authorities.is_empty() {
+fn tls_config(ca_bundle: &str, trust: &OperatorTrust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
+    let mut roots = pem::certificates(ca_bundle.as_bytes(), pod_layout::TRUST_FILE)?;
+    roots.retain(|certificate| trust.trusts_ca(certificate));
+    if roots.is_empty() && !trust.ca_fingerprints.is_empty() {
         return Err(
             "no CA in this bundle matches the operator CA pinned when the pod was created; if the operator was reinstalled, recreate the pod"
                 .into(),
         );
     }
-    let config = runtime::tls::client_trusting(roots)?.with_no_client_auth();
+    let config = runtime::tls::client_builder(roots)?.with_no_client_auth();
     Ok(Arc::new(config))
 }
 
-fn understood<A: DeserializeOwned>(
+fn parse_response<A: DeserializeOwned>(
     status: StatusCode,
     body: &[u8],
-) -> Result<Option<A>, Unanswered> {
+) -> Result<Option<A>, OperatorError> {
     if status == StatusCode::NO_CONTENT {
         return Ok(None);
     }
     if status.is_success() {
         return serde_json::from_slice(body)
             .map(Some)
-            .map_err(|error| failed(format!("cannot parse the response: {error}")));
+            .map_err(|error| request_error(format!("cannot parse the response: {error}")));
     }
-    let refusal: Refusal = serde_json::from_slice(body).unwrap_or_else(|_| Refusal {
+    let rejection: RejectionBody = serde_json::from_slice(body).unwrap_or_else(|_| RejectionBody {
         reason: status.as_str().to_owned(),
         message: String::from_utf8_lossy(body).into_owned(),
     });
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        return Err(Unanswered::NotReady(refusal.message));
+        return Err(OperatorError::NotReady(rejection.message));
     }
-    Err(Unanswered::Refused {
-        reason: refusal.reason,
-        message: refusal.message,
+    Err(OperatorError::Rejected {
+        reason: rejection.reason,
+        message: rejection.message,
     })
 }
 
@@ -312,53 +317,57 @@ mod tests {
 
     use super::*;
     use crate::pod::mock_operator;
-    use crate::test_netns::{in_own_network, ip, runtime};
+    use crate::test_netns::{in_new_netns, ip, runtime};
 
     #[tokio::test]
-    async fn whoever_asks_hears_when_the_endpoint_has_moved() {
+    async fn notifies_watchers_when_endpoint_address_changes() {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let operator = Operator::new(directory.path(), 0, Trust::default());
-        let mut place = operator.place();
+        let operator = OperatorClient::new(directory.path(), 0, OperatorTrust::default());
+        let mut address = operator.watch_address();
         for endpoint in ["127.0.0.1:1", "127.0.0.2:1"] {
-            std::fs::write(directory.path().join(place::ENDPOINT_FILE), endpoint).expect("written");
+            std::fs::write(directory.path().join(pod_layout::ENDPOINT_FILE), endpoint)
+                .expect("written");
             for first in [true, false] {
                 // The server name and CA files are missing, so no connection is attempted.
                 operator.connect().await.expect_err("files are missing");
-                assert_eq!(place.has_changed().ok(), Some(first), "{endpoint}");
-                assert_eq!(*place.borrow_and_update(), endpoint.parse().ok());
+                assert_eq!(address.has_changed().ok(), Some(first), "{endpoint}");
+                assert_eq!(*address.borrow_and_update(), endpoint.parse().ok());
             }
         }
     }
 
     #[tokio::test]
-    async fn nobody_gets_the_token_whose_authority_is_not_the_one_that_the_pod_was_made_for() {
+    async fn sends_token_only_to_pinned_operator() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let router = Router::new().fallback(async || "7");
         let fingerprint = mock_operator::start(directory.path(), router).await;
-        let ask = async |name: &str, authority: &str| {
-            let trust = Trust {
+        let post = async |name: &str, ca_fingerprint: &str| {
+            let trust = OperatorTrust {
                 name: Some(name.to_owned()).filter(|name| !name.is_empty()),
-                authorities: authority.split_whitespace().map(str::to_owned).collect(),
+                ca_fingerprints: ca_fingerprint
+                    .split_whitespace()
+                    .map(str::to_owned)
+                    .collect(),
             };
-            let operator = Operator::new(directory.path(), 0, trust);
-            let answer = operator.post::<u32>("/", &(), Duration::ZERO).await;
-            answer.map_err(|error| error.to_string())
+            let operator = OperatorClient::new(directory.path(), 0, trust);
+            let response = operator.post::<u32>("/", &(), Duration::ZERO).await;
+            response.map_err(|error| error.to_string())
         };
-        assert_eq!(ask("operator.test", &fingerprint).await, Ok(Some(7)));
-        assert_eq!(ask("", "").await, Ok(Some(7)), "older pods have no pins");
+        assert_eq!(post("operator.test", &fingerprint).await, Ok(Some(7)));
+        assert_eq!(post("", "").await, Ok(Some(7)), "older pods have no pins");
         let other = "0".repeat(64);
-        let refused = ask("operator.test", &other)
+        let rejected = post("operator.test", &other)
             .await
             .expect_err("the CA is not pinned");
-        assert!(refused.contains("no CA in this bundle"), "{refused}");
-        let refused = ask("another.test", &fingerprint).await;
-        refused.expect_err("the pinned name overrides the server name file");
+        assert!(rejected.contains("no CA in this bundle"), "{rejected}");
+        let rejected = post("another.test", &fingerprint).await;
+        rejected.expect_err("the pinned name overrides the server name file");
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn the_operator_hears_of_the_routers_beside_the_pod() {
-        in_own_network(|| {
+    fn sends_next_hops_header() {
+        in_new_netns(|| {
             ip("link set lo up");
             ip("link add eth0 type veth peer name far");
             ip("link set eth0 up");
@@ -368,34 +377,38 @@ mod tests {
             runtime().block_on(async {
                 let directory = tempfile::tempdir().expect("temporary directory");
                 let router = Router::new().fallback(async |headers: header::HeaderMap| {
-                    let told = headers.get(NEXT_HOPS).and_then(|told| told.to_str().ok());
-                    serde_json::json!(told).to_string()
+                    let next_hops = headers
+                        .get(NEXT_HOPS)
+                        .and_then(|next_hops| next_hops.to_str().ok());
+                    serde_json::json!(next_hops).to_string()
                 });
                 mock_operator::start(directory.path(), router).await;
-                let operator = Operator::new(directory.path(), 0, Trust::default());
-                let told = operator.post::<String>("/", &(), Duration::ZERO).await;
-                assert_eq!(told.expect("an answer").as_deref(), Some("10.0.0.148"));
+                let operator = OperatorClient::new(directory.path(), 0, OperatorTrust::default());
+                let next_hops = operator.post::<String>("/", &(), Duration::ZERO).await;
+                assert_eq!(next_hops.expect("an answer").as_deref(), Some("10.0.0.148"));
             });
         });
     }
 
     #[test]
-    fn answers_are_told_apart() {
-        let nothing = understood::<u32>(StatusCode::NO_CONTENT, b"");
+    fn classifies_responses_by_status() {
+        let nothing = parse_response::<u32>(StatusCode::NO_CONTENT, b"");
         assert!(matches!(nothing, Ok(None)));
         assert!(matches!(
-            understood::<u32>(StatusCode::OK, b"7"),
+            parse_response::<u32>(StatusCode::OK, b"7"),
             Ok(Some(7))
         ));
         let body = br#"{"reason":"NotSelected","message":"no GroupMember chooses it"}"#;
-        let refused = understood::<u32>(StatusCode::FORBIDDEN, body).expect_err("refused");
+        let error = parse_response::<u32>(StatusCode::FORBIDDEN, body).expect_err("refused");
         assert_eq!(
-            refused.to_string(),
+            error.to_string(),
             "the operator rejected the request: NotSelected: no GroupMember chooses it"
         );
-        let later = understood::<u32>(StatusCode::SERVICE_UNAVAILABLE, body).expect_err("later");
-        assert!(matches!(later, Unanswered::NotReady(_)));
-        let garbage = understood::<u32>(StatusCode::BAD_GATEWAY, b"<html>").expect_err("no answer");
-        assert!(matches!(garbage, Unanswered::Refused { .. }));
+        let later =
+            parse_response::<u32>(StatusCode::SERVICE_UNAVAILABLE, body).expect_err("later");
+        assert!(matches!(later, OperatorError::NotReady(_)));
+        let garbage =
+            parse_response::<u32>(StatusCode::BAD_GATEWAY, b"<html>").expect_err("no answer");
+        assert!(matches!(garbage, OperatorError::Rejected { .. }));
     }
 }

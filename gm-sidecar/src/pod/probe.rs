@@ -23,10 +23,10 @@ pub enum Probe {
 }
 
 /// Runs `probe` against the member at `socket`. Errors: Returns a one-line reason for the failure.
-pub fn ask(probe: Probe, socket: &Path) -> Result<(), String> {
+pub fn run(probe: Probe, socket: &Path) -> Result<(), String> {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
-        let result = ask_once(probe, socket);
+        let result = run_once(probe, socket);
         if result.is_ok() || probe != Probe::Startup || Instant::now() > deadline {
             return result;
         }
@@ -34,7 +34,7 @@ pub fn ask(probe: Probe, socket: &Path) -> Result<(), String> {
     }
 }
 
-fn ask_once(probe: Probe, socket: &Path) -> Result<(), String> {
+fn run_once(probe: Probe, socket: &Path) -> Result<(), String> {
     let report = client::status(socket).map_err(|error| error.to_string())?;
     match probe {
         Probe::Live => Ok(()),

@@ -7,21 +7,21 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use crds::enrolment::GroupCertificate;
-use crds::pod as place;
+use crds::pod as pod_layout;
 
 use super::PodError;
-use crate::private_directory;
+use crate::create_private_dir;
 
 /// File with the CA fingerprints that the operator last reported, one per line.
-pub(super) const AUTHORITIES_FILE: &str = "operator-authorities";
+pub(super) const CA_PINS_FILE: &str = "operator-authorities";
 
 /// Saves the CA fingerprints that the operator reported.
-pub(super) fn write_authorities(directory: &Path, fingerprints: &[String]) -> Result<(), PodError> {
-    replace(&directory.join(AUTHORITIES_FILE), &fingerprints.join("\n"))
+pub(super) fn write_ca_pins(directory: &Path, fingerprints: &[String]) -> Result<(), PodError> {
+    write_atomically(&directory.join(CA_PINS_FILE), &fingerprints.join("\n"))
 }
 
 pub(super) fn write_key(directory: &Path, pem: &str) -> Result<(), PodError> {
-    replace(&directory.join(place::KEY_FILE), pem)
+    write_atomically(&directory.join(pod_layout::KEY_FILE), pem)
 }
 
 pub(super) fn write_certificates(
@@ -35,15 +35,18 @@ pub(super) fn write_certificates(
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
             return Err(PodError::file(&group, "is not a valid group name"));
         }
-        private_directory(&group).map_err(|error| PodError::file(&group, error))?;
-        replace(&group.join(place::CHAIN_FILE), &certificate.chain)?;
-        replace(&group.join(place::GROUP_TRUST_FILE), &certificate.trust)?;
+        create_private_dir(&group).map_err(|error| PodError::file(&group, error))?;
+        write_atomically(&group.join(pod_layout::CHAIN_FILE), &certificate.chain)?;
+        write_atomically(
+            &group.join(pod_layout::GROUP_TRUST_FILE),
+            &certificate.trust,
+        )?;
     }
     Ok(())
 }
 
 /// Replaces the file atomically, so that readers never see partial content.
-fn replace(path: &Path, text: &str) -> Result<(), PodError> {
+fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
     let new = path.with_extension("new");
     let written = fs::OpenOptions::new()
         .write(true)
@@ -71,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_for_their_owner_and_stay_below_the_directory() {
+    fn writes_private_files_and_rejects_path_traversal() {
         let directory = tempfile::tempdir().expect("directory");
         write_key(directory.path(), "key").expect("written");
         write_certificates(directory.path(), &[certificate("voice")]).expect("written");

@@ -7,66 +7,74 @@
 
 use std::path::Path;
 
-use crds::pod as place;
+use crds::pod as pod_layout;
 
 use super::PodError;
 use crate::config::{Config, FailureMode};
 
 /// Pinned server name and CA fingerprints for authenticating the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trust {
+pub struct OperatorTrust {
     /// Expected name in the operator's certificate. If `None`, the name is read from
-    /// [`place::SERVER_NAME_FILE`].
+    /// [`pod_layout::SERVER_NAME_FILE`].
     pub name: Option<String>,
     /// Fingerprints of the CAs that may issue the operator's certificate. If empty, all CAs in
-    /// [`place::TRUST_FILE`] are trusted.
-    pub authorities: Vec<String>,
+    /// [`pod_layout::TRUST_FILE`] are trusted.
+    pub ca_fingerprints: Vec<String>,
 }
 
-impl Trust {
-    /// Parses the values of [`place::OPERATOR_NAME`] and [`place::OPERATOR_AUTHORITIES`].
+impl OperatorTrust {
+    /// Parses the values of [`pod_layout::OPERATOR_NAME`] and [`pod_layout::OPERATOR_CA_FINGERPRINTS`].
     /// Containers from older versions or custom manifests set neither.
-    pub(super) fn new(name: Option<String>, authorities: Option<&str>) -> Result<Self, PodError> {
-        let listed = authorities.into_iter().flat_map(|all| all.split(','));
-        let authorities: Vec<String> = listed.map(str::to_owned).collect();
-        match authorities.iter().find(|it| !is_fingerprint(it)) {
+    pub(super) fn new(
+        name: Option<String>,
+        ca_fingerprints: Option<&str>,
+    ) -> Result<Self, PodError> {
+        let listed = ca_fingerprints.into_iter().flat_map(|all| all.split(','));
+        let ca_fingerprints: Vec<String> = listed.map(str::to_owned).collect();
+        match ca_fingerprints.iter().find(|it| !is_fingerprint(it)) {
             Some(other) => Err(PodError::Environment(
-                place::OPERATOR_AUTHORITIES,
+                pod_layout::OPERATOR_CA_FINGERPRINTS,
                 format!("`{other}` is not a SHA-256 fingerprint (64 lowercase hex digits)"),
             )),
-            None => Ok(Self { name, authorities }),
+            None => Ok(Self {
+                name,
+                ca_fingerprints,
+            }),
         }
     }
 
     /// Returns whether the DER-encoded CA certificate is trusted to issue the operator's
     /// certificate.
-    pub(super) fn covers(&self, authority: &[u8]) -> bool {
-        self.authorities.is_empty()
+    pub(super) fn trusts_ca(&self, ca_der: &[u8]) -> bool {
+        self.ca_fingerprints.is_empty()
             || self
-                .authorities
-                .contains(&runtime::tls::fingerprint(authority))
+                .ca_fingerprints
+                .contains(&runtime::tls::fingerprint(ca_der))
     }
 
     /// Replaces the pins with the fingerprints from an authenticated operator, to follow CA
     /// rotation. Returns whether the pins changed. A member without pins stays unpinned.
-    pub(super) fn follow(&mut self, authorities: &[String]) -> bool {
-        let usable = !authorities.is_empty() && authorities.iter().all(|it| is_fingerprint(it));
-        let news = usable && !self.authorities.is_empty() && self.authorities != authorities;
-        if news {
-            self.authorities = authorities.to_vec();
+    pub(super) fn update_pins(&mut self, ca_fingerprints: &[String]) -> bool {
+        let usable =
+            !ca_fingerprints.is_empty() && ca_fingerprints.iter().all(|it| is_fingerprint(it));
+        let changed =
+            usable && !self.ca_fingerprints.is_empty() && self.ca_fingerprints != ca_fingerprints;
+        if changed {
+            self.ca_fingerprints = ca_fingerprints.to_vec();
         }
-        news
+        changed
     }
 }
 
 fn is_fingerprint(text: &str) -> bool {
-    let digit = |octet: u8| octet.is_ascii_digit() || (b'a'..=b'f').contains(&octet);
+    let digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     text.len() == 64 && text.bytes().all(digit)
 }
 
 /// Loads the CA fingerprints that a previous run saved, if any.
-pub(super) fn remembered(state: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(state.join(super::state::AUTHORITIES_FILE));
+pub(super) fn load_saved_pins(state: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(state.join(super::state::CA_PINS_FILE));
     text.unwrap_or_default()
         .lines()
         .map(str::to_owned)
@@ -75,7 +83,11 @@ pub(super) fn remembered(state: &Path) -> Vec<String> {
 
 /// Prevents `config` from weakening the protection set in the container's environment. Protected
 /// `interfaces` stay protected, and a fail-close pod stays fail-close.
-pub(super) fn keep_closed(config: &mut Config, interfaces: &[String], mode: FailureMode) {
+pub(super) fn enforce_minimum_protection(
+    config: &mut Config,
+    interfaces: &[String],
+    mode: FailureMode,
+) {
     if mode == FailureMode::FailClosed && config.failure_mode == FailureMode::FailOpen {
         tracing::warn!(
             "`failureMode` stays 'FailClosed', as when the pod was created; recreate the pod to change it"
@@ -98,23 +110,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn authorities_are_followed_from_those_that_were_written_into_the_pod() {
+    fn pins_follow_ca_rotation_only_if_initially_pinned() {
         let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
         let written = format!("{one},{two}");
-        let mut trust = Trust::new(None, Some(&written)).expect("fingerprints");
-        assert!(!trust.covers(b"an authority"));
-        assert!(!trust.follow(&[one.clone(), two.clone()]), "known");
-        assert!(!trust.follow(&[]), "older operators send no fingerprints");
-        assert!(!trust.follow(&["nonsense".to_owned()]));
+        let mut trust = OperatorTrust::new(None, Some(&written)).expect("fingerprints");
+        assert!(!trust.trusts_ca(b"an authority"));
+        assert!(!trust.update_pins(&[one.clone(), two.clone()]), "known");
+        assert!(
+            !trust.update_pins(&[]),
+            "older operators send no fingerprints"
+        );
+        assert!(!trust.update_pins(&["nonsense".to_owned()]));
         let hash = runtime::tls::fingerprint(b"an authority");
-        assert!(trust.follow(&[two, hash]));
-        assert!(trust.covers(b"an authority"));
-        let refused = Trust::new(None, Some("A1")).expect_err("no fingerprint");
-        assert!(refused.to_string().contains("`A1`"), "{refused}");
+        assert!(trust.update_pins(&[two, hash]));
+        assert!(trust.trusts_ca(b"an authority"));
+        let error = OperatorTrust::new(None, Some("A1")).expect_err("no fingerprint");
+        assert!(error.to_string().contains("`A1`"), "{error}");
 
-        let mut anybody = Trust::new(None, None).expect("nothing");
-        assert!(anybody.covers(b"an authority"));
-        assert!(!anybody.follow(&[one]));
-        assert!(anybody.covers(b"an authority"));
+        let mut unpinned = OperatorTrust::new(None, None).expect("nothing");
+        assert!(unpinned.trusts_ca(b"an authority"));
+        assert!(!unpinned.update_pins(&[one]));
+        assert!(unpinned.trusts_ca(b"an authority"));
     }
 }

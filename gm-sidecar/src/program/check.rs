@@ -18,15 +18,16 @@ const TUN_DEVICE: &str = "/dev/net/tun";
 /// UDP port for ESP and for registration with NAT traversal.
 const ESP_PORT: u16 = 4500;
 /// Value of the `LISTEN` state in `/proc/net/tcp`.
-const LISTENS: &str = "0A";
+const TCP_LISTEN_STATE: &str = "0A";
 
 /// Validates the keys and certificates and returns one-sentence warnings. Errors: Returns the first
 /// error, with its remedy.
 pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
     let groups = credentials::group_settings(config).map_err(|error| error.to_string())?;
-    let mut doubts = Vec::new();
-    for (group, error) in credentials::doubts(&groups, clock::since_epoch().as_secs()) {
-        if error.is_temporal() {
+    let mut warnings = Vec::new();
+    for (group, error) in credentials::certificate_warnings(&groups, clock::since_epoch().as_secs())
+    {
+        if error.is_validity_period_error() {
             return Err(format!(
                 "group {group}: {error}; renew the certificate, or set the clock of this host"
             ));
@@ -37,11 +38,11 @@ pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
             }
             _ => "",
         };
-        doubts.push(format!(
+        warnings.push(format!(
             "group {group}: key servers that trust only `trustFile` will refuse this member: {error}{hint}"
         ));
     }
-    Ok(doubts)
+    Ok(warnings)
 }
 
 /// Validates that this host has the configured interfaces, and that a member can protect them.
@@ -50,9 +51,9 @@ pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
         Err(missing @ NetworkError::NoInterface(_)) => Err(format!(
             "{missing}; `gm-sidecar check --files-only` checks a configuration for another host"
         )),
-        Err(unfit @ (NetworkError::Stacked { .. } | NetworkError::Encrypting { .. })) => {
-            Err(unfit.to_string())
-        }
+        Err(
+            unsuitable @ (NetworkError::Stacked { .. } | NetworkError::EncryptingTunnel { .. }),
+        ) => Err(unsuitable.to_string()),
         // A failed request to the kernel does not make the configuration wrong.
         Ok(()) | Err(_) => Ok(()),
     }
@@ -60,9 +61,9 @@ pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
 
 /// Returns one-sentence warnings about a valid configuration.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
-    let mut found: Vec<String> = secrets(config)
+    let mut found: Vec<String> = secret_files(config)
         .iter()
-        .filter_map(|file| key_file::exposed(file))
+        .filter_map(|file| key_file::world_readable_warning(file))
         .collect();
     if config.interfaces.len() > 1 && config.local_interface.is_none() {
         found.push(format!(
@@ -74,9 +75,9 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
 }
 
 /// Returns one sentence for each condition that would stop `run` from starting on this host.
-pub(super) fn obstacles(config: &Config) -> Vec<String> {
+pub(super) fn startup_blockers(config: &Config) -> Vec<String> {
     let mut found = Vec::new();
-    if !privileges::can_administer_network() {
+    if !privileges::has_net_admin() {
         found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());
     }
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
@@ -84,12 +85,12 @@ pub(super) fn obstacles(config: &Config) -> Vec<String> {
             "{TUN_DEVICE} cannot be opened ({error}); load it with `modprobe tun`"
         ));
     }
-    if !on_path("nft") {
+    if !is_on_path("nft") {
         found.push("the program `nft` is missing; install the package nftables".to_owned());
     }
     // Skip the port check if the member is running, because the member itself holds the ports.
-    if client::listener(&config.control_socket()).is_none() {
-        found.extend(taken_ports(config, |table| {
+    if client::describe_listener(&config.control_socket()).is_none() {
+        found.extend(port_conflicts(config, |table| {
             std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default()
         }));
     }
@@ -97,7 +98,7 @@ pub(super) fn obstacles(config: &Config) -> Vec<String> {
 }
 
 /// Returns the paths of the private key and pre-shared key files.
-fn secrets(config: &Config) -> Vec<PathBuf> {
+fn secret_files(config: &Config) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = config
         .groups
         .iter()
@@ -114,14 +115,14 @@ fn secrets(config: &Config) -> Vec<PathBuf> {
     files
 }
 
-fn on_path(program: &str) -> bool {
+fn is_on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Returns a message for each required port that another process uses. `table` reads a socket table
 /// from `/proc/net`.
-fn taken_ports(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
+fn port_conflicts(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
         names.iter().any(|name| has_port(&table(name), port, state))
     };
@@ -137,14 +138,14 @@ fn taken_ports(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
     }
     if let Some(listen) = config.metrics.as_ref().map(|metrics| metrics.listen)
         && listen.port() != 0
-        && taken(["tcp", "tcp6"], listen.port(), Some(LISTENS))
+        && taken(["tcp", "tcp6"], listen.port(), Some(TCP_LISTEN_STATE))
     {
-        found.push(metrics_taken(listen));
+        found.push(metrics_conflict_message(listen));
     }
     found
 }
 
-fn metrics_taken(listen: SocketAddr) -> String {
+fn metrics_conflict_message(listen: SocketAddr) -> String {
     format!("metrics.listen: {listen} may be in use by another process; find it with `ss -ltnp`")
 }
 
@@ -181,7 +182,7 @@ groups:
     }
 
     #[test]
-    fn a_key_that_everybody_may_read_and_a_choice_left_to_the_routes_are_named() {
+    fn warns_about_world_readable_key_and_missing_local_interface() {
         let home = tempfile::tempdir().expect("directory");
         let key = home.path().join("psk.key");
         std::fs::write(&key, "00").expect("written");
@@ -191,23 +192,23 @@ groups:
             std::fs::set_permissions(&key, std::fs::Permissions::from_mode(mode)).expect("mode");
             warnings(config).join("\n")
         };
-        let said = warnings(0o644, &config);
+        let output = warnings(0o644, &config);
         assert!(
-            said.contains(&format!("chmod 600 {}", key.display())),
-            "{said}"
+            output.contains(&format!("chmod 600 {}", key.display())),
+            "{output}"
         );
-        assert!(said.contains("localInterface: not set"), "{said}");
+        assert!(output.contains("localInterface: not set"), "{output}");
         config.local_interface = Some("eth1".to_owned());
         assert_eq!(warnings(0o600, &config), "");
     }
 
     #[test]
-    fn ports_that_others_have_are_read_from_the_kernels_tables() {
+    fn detects_port_conflicts_from_proc_net() {
         // Header line of `/proc/net/udp` and `/proc/net/tcp`.
         let head =
             "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n";
         let taken = |udp: &str, tcp: &str| {
-            taken_ports(&config(FILE), |name| match name {
+            port_conflicts(&config(FILE), |name| match name {
                 "udp" => format!("{head}{udp}"),
                 "tcp" => format!("{head}{tcp}"),
                 _ => head.to_owned(),

@@ -9,38 +9,38 @@ use std::net::{IpAddr, SocketAddr};
 use gm_core::member::{GroupMember, TrafficPlan};
 use gm_core::offenders::Offender;
 use runtime::health::Health;
-use runtime::{clock, tell};
+use runtime::{clock, log_event};
 
-use crate::control::report::GuardReport;
+use crate::control::report::FirewallReport;
 use crate::firewall::{
-    Change, ClearSources, Guard, has_legacy_nat, is_bypass, is_drop, is_exposure, is_remembered,
-    is_unmatched, keep_addresses,
+    Firewall, PlaintextSources, RulesetChange, has_legacy_nat, is_bypass, is_drop, is_exposure,
+    is_unmatched, records_sources, sync_snat_exemption,
 };
 use crate::messages;
 use crate::network::{MulticastMirror, Network, NetworkError};
 
 /// Name of the readiness blocker for firewall rules.
-const GUARD: &str = "guard";
+const FIREWALL_BLOCKER: &str = "guard";
 /// Name of the readiness blocker for firewall rules that could not be verified.
-const UNVERIFIED: &str = "guard verification";
+const UNVERIFIED_BLOCKER: &str = "guard verification";
 /// Name of the readiness blocker for protected interfaces that carry no IP traffic.
-const INTERFACES: &str = "interfaces";
+const INTERFACES_BLOCKER: &str = "interfaces";
 /// Name of the readiness blocker for routes.
-const ROUTES: &str = "routes";
+const ROUTES_BLOCKER: &str = "routes";
 
 /// Maximum number of times the firewall rules are restored between two periodic checks. Stops a
 /// process that keeps changing them from starving the event loop.
-const MOST_RESTORED: u32 = 100;
+const MAX_RESTORES_PER_CHECK: u32 = 100;
 
 /// Maximum number of unmatched address pairs to store. Each stored pair is logged once.
-const MOST_UNMATCHED: usize = 64;
+const MAX_UNMATCHED_SAMPLES: usize = 64;
 
 pub(super) struct Enforcement {
-    guard: Guard,
+    firewall: Firewall,
     /// The plan whose firewall rules are installed.
-    guarded: Option<TrafficPlan>,
+    installed_plan: Option<TrafficPlan>,
     /// The plan that should be installed.
-    wanted: TrafficPlan,
+    desired_plan: TrafficPlan,
     /// Indices of the protected interfaces.
     pub(super) interfaces: Vec<u32>,
     /// Interface index of the TUN device.
@@ -51,23 +51,23 @@ pub(super) struct Enforcement {
     listing: Option<String>,
     /// Whether firewall settings, such as the IKE ports or the operator's address, changed since
     /// the rules were installed.
-    pub(super) stale: bool,
+    pub(super) firewall_stale: bool,
     /// Number of times the rules were restored since the last periodic check.
-    restored: u32,
+    restore_count: u32,
     /// Whether checking the rules or the host's NAT failed, which forces a full check next time.
     unverified: bool,
     /// The addresses of the protected interfaces.
     addresses: Vec<IpAddr>,
     /// Accumulated packet counts from rulesets that have been replaced.
-    counted_before: BTreeMap<String, u64>,
+    previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
-    counted_now: BTreeMap<String, u64>,
+    current_counts: BTreeMap<String, u64>,
     /// Address pairs of packets that match a permit rule's destination but no permit rule's source.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
-    clear: ClearSources,
+    plaintext_sources: PlaintextSources,
     /// Whether the last routing update succeeded.
-    pub(super) routed: bool,
+    pub(super) routes_applied: bool,
     /// Fatal error, set if the TUN device was deleted and encryption is no longer possible.
     pub(super) device_gone: Option<NetworkError>,
 }
@@ -75,50 +75,50 @@ pub(super) struct Enforcement {
 impl Enforcement {
     /// Takes over `firewall`, which is expected to have the rules for `plan` installed.
     pub(super) fn new(
-        guard: Guard,
+        firewall: Firewall,
         plan: TrafficPlan,
         interfaces: &[u32],
         tun: u32,
         health: Health,
     ) -> Self {
         let mut enforcement = Self {
-            guard,
-            guarded: Some(plan.clone()),
-            wanted: plan,
+            firewall,
+            installed_plan: Some(plan.clone()),
+            desired_plan: plan,
             interfaces: interfaces.to_vec(),
             tun,
             health,
             multicast: MulticastMirror::new(interfaces, tun),
             listing: None,
-            stale: false,
-            restored: 0,
+            firewall_stale: false,
+            restore_count: 0,
             unverified: false,
             addresses: Vec::new(),
-            counted_before: BTreeMap::new(),
-            counted_now: BTreeMap::new(),
+            previous_counts: BTreeMap::new(),
+            current_counts: BTreeMap::new(),
             unmatched: BTreeSet::new(),
-            clear: ClearSources::default(),
-            routed: false,
+            plaintext_sources: PlaintextSources::default(),
+            routes_applied: false,
             device_gone: None,
         };
-        if !enforcement.look_at_guard() {
+        if !enforcement.inspect_firewall() {
             // The rules are from a previous process or were removed. Force a reinstall with the
             // first plan.
-            enforcement.guarded = None;
+            enforcement.installed_plan = None;
         }
-        enforcement.follow_nat();
+        enforcement.sync_nat();
         enforcement
     }
 
     /// Returns the firewall's status and its counters since start, as last read.
-    pub(super) fn report(&self, member: &GroupMember) -> GuardReport {
-        let counted = |is_meant: fn(&str) -> bool| {
-            let all = self.counted().into_iter();
-            all.filter(|(counter, _)| is_meant(counter)).collect()
+    pub(super) fn report(&self, member: &GroupMember) -> FirewallReport {
+        let counted = |include: fn(&str) -> bool| {
+            let all = self.total_counts().into_iter();
+            all.filter(|(counter, _)| include(counter)).collect()
         };
         let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
-        GuardReport {
-            installed: self.guarded.is_some(),
+        FirewallReport {
+            installed: self.installed_plan.is_some(),
             closed: member.is_closed(),
             exposed: member.is_exposed(),
             exposures: counted(is_exposure),
@@ -131,26 +131,27 @@ impl Enforcement {
 
     /// Returns whether the firewall rules apply to `interface`.
     pub(super) fn protects(&self, interface: &String) -> bool {
-        self.guard.interfaces.contains(interface)
+        self.firewall.interfaces.contains(interface)
     }
 
     /// Returns the hosts that sent protected traffic in plaintext, as of the last check.
-    pub(super) fn clear_offenders(&self) -> &[Offender] {
-        self.clear.last()
+    pub(super) fn plaintext_offenders(&self) -> &[Offender] {
+        self.plaintext_sources.recent()
     }
 
-    fn note_unmatched(&mut self, seen: Vec<(IpAddr, IpAddr)>) {
+    fn record_unmatched(&mut self, seen: Vec<(IpAddr, IpAddr)>) {
         for (source, destination) in seen {
-            if self.unmatched.len() < MOST_UNMATCHED && self.unmatched.insert((source, destination))
+            if self.unmatched.len() < MAX_UNMATCHED_SAMPLES
+                && self.unmatched.insert((source, destination))
             {
-                tell!(&messages::SOURCE_NOT_COVERED, %source, %destination);
+                log_event!(&messages::SOURCE_NOT_COVERED, %source, %destination);
             }
         }
     }
 
-    fn counted(&self) -> BTreeMap<String, u64> {
-        let mut counted = self.counted_before.clone();
-        for (rule, count) in &self.counted_now {
+    fn total_counts(&self) -> BTreeMap<String, u64> {
+        let mut counted = self.previous_counts.clone();
+        for (rule, count) in &self.current_counts {
             let total = counted.entry(rule.clone()).or_default();
             *total = total.saturating_add(*count);
         }
@@ -159,83 +160,88 @@ impl Enforcement {
 
     /// Sets the local IKE ports that the firewall opens, effective with the next rule update.
     pub(super) fn set_ike_ports(&mut self, ike_ports: Vec<u16>) {
-        if self.guard.ike_ports != ike_ports {
-            self.guard.ike_ports = ike_ports;
-            self.stale = true;
+        if self.firewall.ike_ports != ike_ports {
+            self.firewall.ike_ports = ike_ports;
+            self.firewall_stale = true;
         }
     }
 
     /// Sets the key server ports that marked packets may reach, if the mark is restricted.
     pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
-        if let Some(known) = &mut self.guard.confined
+        if let Some(known) = &mut self.firewall.restrict_mark_to_ports
             && *known != ports
         {
             *known = ports;
-            self.stale = true;
+            self.firewall_stale = true;
         }
     }
 
     /// Sets the operator address whose responses the firewall accepts, effective with the next rule
     /// update.
     pub(super) fn set_operator(&mut self, operator: Option<SocketAddr>) {
-        if self.guard.operator != operator {
-            self.guard.operator = operator;
-            self.stale = true;
+        if self.firewall.operator != operator {
+            self.firewall.operator = operator;
+            self.firewall_stale = true;
         }
     }
 
     /// Returns whether the installed rules already block everything that `plan` would block, so
     /// that the update can be deferred.
-    pub(super) fn holds_back(&self, plan: &TrafficPlan) -> bool {
-        let in_force = self.guarded.as_ref();
-        in_force.is_some_and(|in_force| in_force.may_outlast(plan))
+    pub(super) fn can_defer(&self, plan: &TrafficPlan) -> bool {
+        let installed = self.installed_plan.as_ref();
+        installed.is_some_and(|installed| installed.can_delay_switch_to(plan))
     }
 
     /// Returns whether `plan` allows plaintext for flows that are currently encrypted.
     pub(super) fn loosens(&self, plan: &TrafficPlan) -> bool {
-        self.wanted.loosens(plan)
+        self.desired_plan.is_loosened_by(plan)
     }
 
     /// Reads the firewall counters, and lists the full table only if its sets may have new source
     /// addresses. Returns `false` if the rules are found missing or modified.
-    pub(super) fn count(&mut self) -> bool {
-        let counted = match self.guard.counters() {
+    pub(super) fn refresh_counters(&mut self) -> bool {
+        let counted = match self.firewall.counters() {
             Ok(counted) => counted,
             Err(error) => {
                 tracing::debug!(%error, "cannot read the firewall counters over netlink; falling back to `nft`");
-                return self.look_at_guard();
+                return self.inspect_firewall();
             }
         };
         if counted.is_empty() {
             return false;
         }
-        let remembered = |counters: &BTreeMap<String, u64>| -> u64 {
-            let remembered = counters
+        let recorded = |counters: &BTreeMap<String, u64>| -> u64 {
+            let recorded = counters
                 .iter()
-                .filter(|(counter, _)| is_remembered(counter));
-            remembered.map(|(_, packets)| packets).sum()
+                .filter(|(counter, _)| records_sources(counter));
+            recorded.map(|(_, packets)| packets).sum()
         };
-        let news = remembered(&counted) != remembered(&self.counted_now);
-        self.counted_now = counted;
-        !news || self.look_at_guard()
+        let has_new_sources = recorded(&counted) != recorded(&self.current_counts);
+        self.current_counts = counted;
+        !has_new_sources || self.inspect_firewall()
     }
 
     /// Lists the installed firewall rules. Returns `false` if they are missing or have been
     /// modified.
-    pub(super) fn look_at_guard(&mut self) -> bool {
-        match self.guard.inspect() {
-            Ok(Some(inspection)) => {
-                self.counted_now = inspection.counters;
-                self.note_unmatched(inspection.unmatched);
-                self.clear.note(clock::now(), &inspection.clear);
+    pub(super) fn inspect_firewall(&mut self) -> bool {
+        match self.firewall.inspect() {
+            Ok(Some(snapshot)) => {
+                self.current_counts = snapshot.counters;
+                self.record_unmatched(snapshot.unmatched);
+                self.plaintext_sources
+                    .update(clock::now(), &snapshot.plaintext_sources);
                 match &self.listing {
-                    Some(known) => *known == inspection.rules,
+                    Some(known) => *known == snapshot.rules,
                     // Another process may have flushed the table since it was installed. Do not use
                     // such a listing as the baseline.
-                    None if inspection.verdicts != self.guard.verdicts(&self.wanted) => false,
+                    None if snapshot.verdict_count
+                        != self.firewall.verdict_count(&self.desired_plan) =>
+                    {
+                        false
+                    }
                     None => {
-                        self.listing = Some(inspection.rules);
+                        self.listing = Some(snapshot.rules);
                         true
                     }
                 }
@@ -254,47 +260,47 @@ impl Enforcement {
             tracing::warn!(%error, "cannot verify the firewall rules");
         }
         let reason = format!("cannot verify the firewall rules: {error}");
-        self.health.block(UNVERIFIED, reason);
+        self.health.block(UNVERIFIED_BLOCKER, reason);
     }
 
     /// Replaces the firewall rules when the plan or the rekey groups changed.
-    pub(super) fn set_guard(&mut self, plan: TrafficPlan, rekey_groups: &[SocketAddr]) {
-        let unchanged = self.guarded.as_ref() == Some(&plan);
-        self.wanted = plan;
-        if unchanged && !self.stale && self.guard.rekey_groups == rekey_groups {
+    pub(super) fn update_firewall(&mut self, plan: TrafficPlan, rekey_groups: &[SocketAddr]) {
+        let unchanged = self.installed_plan.as_ref() == Some(&plan);
+        self.desired_plan = plan;
+        if unchanged && !self.firewall_stale && self.firewall.rekey_groups == rekey_groups {
             return;
         }
-        self.guard.rekey_groups = rekey_groups.to_vec();
-        self.count();
-        self.install_guard();
+        self.firewall.rekey_groups = rekey_groups.to_vec();
+        self.refresh_counters();
+        self.install_firewall();
     }
 
     /// Restores the firewall rules if another process changed them. Skips the inspection if
     /// `change` reports a deleted table, because only routes block plaintext until the rules are
     /// back.
-    pub(super) fn restore_guard(&mut self, said: Option<Change>) {
-        if said != Some(Change::Translation) {
-            if self.restored >= MOST_RESTORED {
+    pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
+        if change != Some(RulesetChange::NatChainAdded) {
+            if self.restore_count >= MAX_RESTORES_PER_CHECK {
                 return self.report_unverified(&"another program keeps changing them");
             }
-            if said == Some(Change::Removed) || !self.look_at_guard() {
-                self.restored += 1;
-                tell!(&messages::GUARD_ALTERED);
-                self.guarded = None;
-                self.install_guard();
+            if change == Some(RulesetChange::Removed) || !self.inspect_firewall() {
+                self.restore_count += 1;
+                log_event!(&messages::FIREWALL_MODIFIED);
+                self.installed_plan = None;
+                self.install_firewall();
             }
         }
         // Always recheck NAT, because one event can cover both a change to our rules and a new NAT
         // chain.
-        self.follow_nat();
+        self.sync_nat();
     }
 
     /// Detects third-party NAT, adapts the firewall to it and exempts ESP from source NAT.
-    fn follow_nat(&mut self) {
-        match keep_addresses(&self.guard.member, self.guard.mark) {
-            Ok(translates) => {
-                self.stale |= self.guard.host_translates != translates;
-                self.guard.host_translates = translates;
+    fn sync_nat(&mut self) {
+        match sync_snat_exemption(&self.firewall.member, self.firewall.mark) {
+            Ok(has_nat) => {
+                self.firewall_stale |= self.firewall.host_has_nat != has_nat;
+                self.firewall.host_has_nat = has_nat;
             }
             Err(error) => self.report_unverified(&error),
         }
@@ -304,13 +310,13 @@ impl Enforcement {
     /// upper device that took over the traffic, such as a bridge, is added to the firewall so that
     /// it cannot leak protected traffic.
     pub(super) async fn verify_interfaces(&mut self, network: &Network) {
-        let checked = network.stacked().await.and_then(|mut stacked| {
+        let checked = network.stacked_interfaces().await.and_then(|mut stacked| {
             for stacked in &stacked {
                 if !self.protects(&stacked.upper) {
-                    self.guard.interfaces.push(stacked.upper.clone());
-                    self.stale = true;
+                    self.firewall.interfaces.push(stacked.upper.clone());
+                    self.firewall_stale = true;
                     let error = NetworkError::from(stacked.clone());
-                    tell!(&messages::ROUTES_FAILED, %error);
+                    log_event!(&messages::ROUTES_FAILED, %error);
                 }
             }
             stacked
@@ -318,27 +324,27 @@ impl Enforcement {
                 .map_or(network.check_in_use(), |it| Err(it.into()))
         });
         match checked {
-            Ok(()) => self.health.unblock(INTERFACES),
-            Err(error) => self.health.block(INTERFACES, error.to_string()),
+            Ok(()) => self.health.unblock(INTERFACES_BLOCKER),
+            Err(error) => self.health.block(INTERFACES_BLOCKER, error.to_string()),
         }
     }
 
     /// Installs the firewall rules. Refresh the counters first, because installing resets them. The
     /// resulting nftables event triggers an inspection of the new rules.
-    fn install_guard(&mut self) {
-        match self.guard.install(&self.wanted) {
+    fn install_firewall(&mut self) {
+        match self.firewall.install(&self.desired_plan) {
             Ok(()) => {
-                self.counted_before = self.counted();
-                self.counted_now.clear();
-                self.stale = false;
+                self.previous_counts = self.total_counts();
+                self.current_counts.clear();
+                self.firewall_stale = false;
                 self.listing = None;
-                self.guarded = Some(self.wanted.clone());
-                self.health.unblock(GUARD);
-                tracing::info!(closed = self.wanted.closed, "firewall rules active");
+                self.installed_plan = Some(self.desired_plan.clone());
+                self.health.unblock(FIREWALL_BLOCKER);
+                tracing::info!(closed = self.desired_plan.closed, "firewall rules active");
             }
             Err(error) => {
-                tell!(&messages::GUARD_FAILED, %error);
-                self.health.block(GUARD, error.to_string());
+                log_event!(&messages::FIREWALL_FAILED, %error);
+                self.health.block(FIREWALL_BLOCKER, error.to_string());
             }
         }
     }
@@ -347,45 +353,45 @@ impl Enforcement {
     pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut Network) {
         self.multicast.set_policy(plan);
         let applied = network.apply(plan, self.tun).await;
-        self.routed = applied.is_ok();
+        self.routes_applied = applied.is_ok();
         match applied {
-            Ok(()) => self.health.unblock(ROUTES),
+            Ok(()) => self.health.unblock(ROUTES_BLOCKER),
             Err(error) => {
-                tell!(&messages::ROUTES_FAILED, %error);
-                self.health.block(ROUTES, error.to_string());
+                log_event!(&messages::ROUTES_FAILED, %error);
+                self.health.block(ROUTES_BLOCKER, error.to_string());
                 if matches!(error, NetworkError::DeviceGone(_)) {
                     self.device_gone = Some(error);
                 }
             }
         }
-        if self.routed && self.addresses != network.addresses() {
+        if self.routes_applied && self.addresses != network.addresses() {
             self.addresses = network.addresses().to_vec();
             // Reinstall the rules to clear the recorded NAT addresses, which may now be outdated.
-            self.stale |= self.guard.host_translates;
+            self.firewall_stale |= self.firewall.host_has_nat;
         }
         self.multicast.update();
     }
 
     /// Runs the periodic firewall check and restores the rules if they were changed. Normally reads
     /// only the counters. With `full_check`, compares all rules.
-    pub(super) fn verify_guard(&mut self, whole: bool) {
-        self.restored = 0;
+    pub(super) fn verify_firewall(&mut self, full_check: bool) {
+        self.restore_count = 0;
         let unverified = std::mem::take(&mut self.unverified);
-        let new_nat = !self.guard.host_translates && has_legacy_nat();
-        if whole || unverified || new_nat || !self.count() {
-            self.restore_guard(None);
+        let new_nat = !self.firewall.host_has_nat && has_legacy_nat();
+        if full_check || unverified || new_nat || !self.refresh_counters() {
+            self.restore_firewall(None);
         }
         if !self.unverified {
-            self.health.unblock(UNVERIFIED);
+            self.health.unblock(UNVERIFIED_BLOCKER);
         }
-        if self.guarded.as_ref() != Some(&self.wanted) {
-            self.install_guard();
+        if self.installed_plan.as_ref() != Some(&self.desired_plan) {
+            self.install_firewall();
         }
     }
 
     /// Reapplies the routes for the host's current network configuration.
     pub(super) async fn verify_routes(&mut self, network: &mut Network) {
-        let plan = self.wanted.clone();
+        let plan = self.desired_plan.clone();
         self.set_routes(&plan, network).await;
     }
 }

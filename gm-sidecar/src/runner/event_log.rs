@@ -6,44 +6,44 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use gm_core::member::{MemberEvent, MemberEventKind, RegistrationReason};
-use runtime::log_limiter::Seldom;
-use runtime::tell;
+use runtime::log_event;
+use runtime::log_limiter::LogRateLimiter;
 use runtime::traces::{self, Span};
 
 use crate::messages;
 
 /// Logger for membership events.
 #[derive(Debug, Default)]
-pub(super) struct Journal {
+pub(super) struct EventLog {
     /// Start time and reason of each registration attempt in progress, by group ID.
     attempts: BTreeMap<u32, (Instant, RegistrationReason)>,
     /// Log rate limiters for rejected rekeys, which any host can trigger. Keyed by group and label,
     /// so that a flood of one kind cannot hide another.
-    refusals: BTreeMap<(u32, &'static str), Seldom>,
-    send_failures: Seldom,
+    rekey_rejections: BTreeMap<(u32, &'static str), LogRateLimiter>,
+    send_failures: LogRateLimiter,
 }
 
-impl Journal {
+impl EventLog {
     /// Logs and traces one membership event.
     pub(super) fn record(&mut self, now: Instant, event: &MemberEvent) {
         let left_out = match &event.kind {
-            MemberEventKind::RekeyRefused { label, .. } => {
-                let lines = self.refusals.entry((event.group_id, *label));
-                lines.or_default().admit(now)
+            MemberEventKind::RekeyRejected { label, .. } => {
+                let limiter = self.rekey_rejections.entry((event.group_id, *label));
+                limiter.or_default().admit(now)
             }
             _ => Some(0),
         };
         let Some(left_out) = left_out else {
-            return messages::of(&event.kind).count();
+            return messages::for_event(&event.kind).count();
         };
         self.trace(now, event);
-        tell_of(event, left_out);
+        log_member_event(event, left_out);
     }
 
     /// Counts a datagram that could not be sent, and logs one per second at most.
     pub(super) fn send_failed(&self, now: Instant, remote: SocketAddr, error: &std::io::Error) {
         match self.send_failures.admit(now) {
-            Some(left_out) => tell!(&messages::SEND_FAILED, %remote, %error, left_out),
+            Some(left_out) => log_event!(&messages::SEND_FAILED, %remote, %error, left_out),
             None => messages::SEND_FAILED.count(),
         }
     }
@@ -59,7 +59,7 @@ impl Journal {
                 identity,
                 policy_revision,
                 ..
-            } => self.registration(now, group, *key_server, |span| {
+            } => self.trace_registration(now, group, *key_server, |span| {
                 span.set("getvpn.result", "registered");
                 span.set("getvpn.key_server.identity", identity.clone());
                 if let Some(revision) = policy_revision {
@@ -67,7 +67,7 @@ impl Journal {
                 }
             }),
             MemberEventKind::RegistrationFailed { key_server, cause } => {
-                self.registration(now, group, *key_server, |span| {
+                self.trace_registration(now, group, *key_server, |span| {
                     span.set("getvpn.result", "failed");
                     span.fail(cause.clone());
                 });
@@ -79,8 +79,8 @@ impl Journal {
                 age,
             } => {
                 // Start the span at the time when the key server created the rekey.
-                let made = now.checked_sub(*age).unwrap_or(now);
-                traces::record("rekey", made, |span| {
+                let created_at = now.checked_sub(*age).unwrap_or(now);
+                traces::record("rekey", created_at, |span| {
                     let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
                     span.set("getvpn.group_id", i64::from(group));
                     span.set("getvpn.result", "accepted");
@@ -89,7 +89,7 @@ impl Journal {
                     span.set("getvpn.new_rekey_sa", *new_rekey_sa);
                 });
             }
-            MemberEventKind::RekeyRefused { label, .. } => traces::record("rekey", now, |span| {
+            MemberEventKind::RekeyRejected { label, .. } => traces::record("rekey", now, |span| {
                 span.set("getvpn.group_id", i64::from(group));
                 span.set("getvpn.result", *label);
                 span.fail(*label);
@@ -99,7 +99,7 @@ impl Journal {
     }
 
     /// Records the span of a finished registration attempt with `group`.
-    fn registration(
+    fn trace_registration(
         &mut self,
         now: Instant,
         group: u32,
@@ -108,8 +108,8 @@ impl Journal {
     ) {
         let attempt = self.attempts.remove(&group);
         // There is no recorded attempt if the key server was skipped for lack of a route.
-        let begun = attempt.map_or(now, |(begun, _)| begun);
-        traces::record("registration", begun, |span| {
+        let started_at = attempt.map_or(now, |(started_at, _)| started_at);
+        traces::record("registration", started_at, |span| {
             span.set("getvpn.group_id", i64::from(group));
             span.set("getvpn.key_server", key_server.to_string());
             if let Some((_, reason)) = attempt {
@@ -121,15 +121,15 @@ impl Journal {
 }
 
 /// Logs `event`. `left_out` is the number of similar events suppressed since the last log line.
-fn tell_of(event: &MemberEvent, left_out: u64) {
-    let (group, message) = (event.group_id, messages::of(&event.kind));
+fn log_member_event(event: &MemberEvent, left_out: u64) {
+    let (group, message) = (event.group_id, messages::for_event(&event.kind));
     match &event.kind {
         MemberEventKind::RegistrationStarted {
             key_server,
             protocol,
             reason,
         } => {
-            tell!(message, group, %key_server, reason = reason.label(), protocol = protocol.word());
+            log_event!(message, group, %key_server, reason = reason.label(), protocol = protocol.as_str());
         }
         MemberEventKind::Registered {
             key_server,
@@ -137,7 +137,7 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
             sender_id,
             policy_revision,
             traffic_keys,
-        } => tell!(
+        } => log_event!(
             message,
             group,
             %key_server,
@@ -147,13 +147,13 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
             traffic_keys
         ),
         MemberEventKind::RegistrationFailed { key_server, cause } => {
-            tell!(message, group, %key_server, cause);
+            log_event!(message, group, %key_server, cause);
         }
-        MemberEventKind::RegistrationLost { key_server } => tell!(message, group, %key_server),
+        MemberEventKind::RegistrationLost { key_server } => log_event!(message, group, %key_server),
         MemberEventKind::Waiting { wait } => {
-            tell!(message, group, wait_seconds = wait.as_secs_f64());
+            log_event!(message, group, wait_seconds = wait.as_secs_f64());
         }
-        MemberEventKind::RegistrationDue { reason, delay } => tell!(
+        MemberEventKind::RegistrationDue { reason, delay } => log_event!(
             message,
             group,
             reason = reason.label(),
@@ -166,7 +166,7 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
             age,
         } => {
             let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
-            tell!(
+            log_event!(
                 message,
                 group,
                 message_id,
@@ -175,20 +175,20 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
                 age_milliseconds = u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
             );
         }
-        MemberEventKind::RekeyRefused { label, cause } => {
-            tell!(message, group, label, cause, left_out);
+        MemberEventKind::RekeyRejected { label, cause } => {
+            log_event!(message, group, label, cause, left_out);
         }
-        MemberEventKind::PolicyUnusable { cause } => tell!(message, group, cause),
-        MemberEventKind::AttributesIgnored { numbers } => tell!(message, group, ?numbers),
+        MemberEventKind::PolicyUnusable { cause } => log_event!(message, group, cause),
+        MemberEventKind::AttributesIgnored { numbers } => log_event!(message, group, ?numbers),
         MemberEventKind::VolumeNearlyUsed {
             spi,
-            octets,
+            bytes,
             limit,
-            ahead,
-        } => tell!(message, group, %spi, octets, limit, ahead),
-        MemberEventKind::RekeyRepeated
+            switches_early: ahead,
+        } => log_event!(message, group, %spi, octets = bytes, limit, ahead),
+        MemberEventKind::DuplicateRekey
         | MemberEventKind::Excluded
         | MemberEventKind::KeysExpired
-        | MemberEventKind::Left => tell!(message, group),
+        | MemberEventKind::Left => log_event!(message, group),
     }
 }

@@ -20,45 +20,45 @@ use runtime::clock;
 use runtime::entropy;
 
 use super::{Runner, sleep_until};
-use crate::datapath::{Files, Handle};
-use crate::network::Position;
+use crate::datapath::{DatapathFds, Handle};
+use crate::network::RoutingSlots;
 
 /// How long a successor tries to register while the previous process handles packets. It then takes
 /// over without keys, because the previous process no longer receives rekeys or evictions and must
 /// stop.
-const REGISTRATION: Duration = Duration::from_secs(30);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
-const PATIENCE: Duration = Duration::from_secs(40);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Connection to the previous process, which handles packets until this connection is shut down or
 /// dropped.
 pub(super) struct Predecessor(UnixStream);
 
 /// File descriptors and routing state received from the previous process.
-pub struct Inheritance {
+pub struct HandoverState {
     pub(super) predecessor: Predecessor,
-    pub(super) files: Files,
-    pub(super) routes: Position,
+    pub(super) fds: DatapathFds,
+    pub(super) routes: RoutingSlots,
 }
 
-impl Inheritance {
+impl HandoverState {
     /// Requests a handover from the member listening on `socket`, whose ESP sockets have `mark`. If
     /// its TUN device has a different number of `queues`, waits for it to exit and returns `None`.
-    pub fn ask(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
+    pub fn request(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
         let mut stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        let files = Files::receive(&stream, mark)?;
+        stream.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
+        let fds = DatapathFds::receive(&stream, mark)?;
         let mut line = String::new();
         BufReader::new(&stream).read_line(&mut line)?;
-        if files.queues() != queues {
-            drop(files);
+        if fds.queues() != queues {
+            drop(fds);
             stream.shutdown(Shutdown::Write)?;
             return stream.read_to_end(&mut Vec::new()).map(|_| None);
         }
         Ok(Some(Self {
             routes: serde_json::from_str(&line)?,
             predecessor: Predecessor(stream),
-            files,
+            fds,
         }))
     }
 }
@@ -69,7 +69,7 @@ impl Inheritance {
 pub struct Handover {
     pub(super) successor: UnixStream,
     pub(super) data_path: Handle,
-    pub(super) routes: Position,
+    pub(super) routes: RoutingSlots,
 }
 
 impl Handover {
@@ -78,23 +78,23 @@ impl Handover {
     pub fn finish(self) -> io::Result<()> {
         let mut successor = self.successor;
         successor.set_nonblocking(false)?;
-        successor.set_read_timeout(Some(PATIENCE))?;
-        self.data_path.files().send(&successor)?;
+        successor.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
+        self.data_path.fds().send(&successor)?;
         writeln!(successor, "{}", serde_json::to_string(&self.routes)?)?;
-        let dismissed = successor.read_to_end(&mut Vec::new());
+        let released = successor.read_to_end(&mut Vec::new());
         // Stop the data path before closing the stream, because EOF signals that the TUN device is
         // free.
         self.data_path.shutdown();
-        dismissed.map(drop)
+        released.map(drop)
     }
 }
 
 impl Runner {
     /// Registers while the previous process still handles packets, then takes over the data path.
-    pub(super) async fn succeed(&mut self, predecessor: Predecessor) {
-        let deadline = clock::now() + REGISTRATION;
+    pub(super) async fn take_over(&mut self, predecessor: Predecessor) {
+        let deadline = clock::now() + REGISTRATION_TIMEOUT;
         let has_keys = loop {
-            self.move_messages().await;
+            self.process_messages().await;
             let has_keys = self.member.memberships().iter().all(|it| it.has_keys());
             if has_keys || clock::now() >= deadline {
                 break has_keys;
@@ -102,14 +102,14 @@ impl Runner {
             let due = self.member.poll_timeout();
             let due = due.map_or(deadline, |(at, _)| at.min(deadline));
             tokio::select! {
-                arrival = self.ike.receive() => self.handle_arrival(&arrival),
+                datagram = self.ike.receive() => self.handle_datagram(&datagram),
                 () = sleep_until(Some(due)) => {
                     self.member.handle_timeout(clock::now(), &mut entropy::fill);
                 }
             }
         };
         self.install_data_plane();
-        self.data_path.begin();
+        self.data_path.activate();
         let _ = predecessor.0.shutdown(Shutdown::Write);
         self.enforce().await;
         tracing::info!(has_keys, "took over from the previous process");
@@ -117,10 +117,10 @@ impl Runner {
 
     /// Processes the state machine's events and datagrams without changing firewall rules or
     /// routes.
-    async fn move_messages(&mut self) {
+    async fn process_messages(&mut self) {
         loop {
-            self.move_events().await;
-            if !self.move_datagrams().await {
+            self.process_events().await;
+            if !self.send_datagrams().await {
                 return;
             }
         }

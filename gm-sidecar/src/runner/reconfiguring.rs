@@ -4,25 +4,25 @@ use crds::member_config::MemberConfig;
 use runtime::clock;
 use runtime::entropy;
 
-use super::{Runner, Update};
+use super::{ConfigUpdate, Runner};
 use crate::config::Config;
 use crate::network_policies;
 
 /// Name of the readiness blocker for NetworkPolicies.
-const NETWORK_POLICIES: &str = "network_policies";
+const NETWORK_POLICIES_BLOCKER: &str = "network_policies";
 /// Name of the readiness blocker for new interfaces that stay unprotected until a restart.
-const RESTART: &str = "restart";
+const RESTART_BLOCKER: &str = "restart";
 
 impl Runner {
     /// Applies the settings that can change at run time, and warns about changes that need a
     /// restart.
-    pub(super) fn reconfigure(&mut self, update: Update) {
-        let Update {
+    pub(super) fn reconfigure(&mut self, update: ConfigUpdate) {
+        let ConfigUpdate {
             mut config,
             mut settings,
-            made_anew,
+            recreated_groups: recreated,
         } = update;
-        for field in fixed(&self.config, &config) {
+        for field in changes_needing_restart(&self.config, &config) {
             tracing::warn!(field, "this change takes effect when the member restarts");
         }
         // Keep the current queue count, because each running queue needs a Sender-ID.
@@ -30,7 +30,7 @@ impl Runner {
         for settings in &mut settings {
             settings.queues = config.queues();
         }
-        if let Err(error) = self.ike.reach(&config.key_servers()) {
+        if let Err(error) = self.ike.ensure_bound(&config.key_servers()) {
             tracing::error!(%error, "cannot open an IKE socket for some key servers");
         }
         self.enforcement.set_ike_ports(self.ike.ports());
@@ -44,31 +44,32 @@ impl Runner {
         {
             let reason =
                 "the configuration names new interfaces; restart the member to protect them";
-            self.health.block(RESTART, reason);
+            self.health.block(RESTART_BLOCKER, reason);
         } else {
-            self.health.unblock(RESTART);
+            self.health.unblock(RESTART_BLOCKER);
         }
         // The member name and the TUN device cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
-        self.data_path.copy_multicast(config.multicast_copies());
+        self.data_path
+            .set_multicast_copies(config.multicast_copies());
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,
-            config.clear_before_registration(),
+            config.plaintext_before_registration(),
             clock::now(),
             &mut entropy::fill,
         );
         for membership in self.member.memberships_mut() {
-            if made_anew.contains(&membership.group_id()) {
-                membership.begin_anew(clock::now());
+            if recreated.contains(&membership.group_id()) {
+                membership.handle_group_recreated(clock::now());
             }
         }
         tracing::info!(
             added = ?changed.added,
             removed = ?changed.removed,
             registering = ?changed.registering,
-            ?made_anew,
+            made_anew = ?recreated,
             "new configuration active"
         );
         if services_changed {
@@ -95,11 +96,12 @@ impl Runner {
             match network_policies::install(name, tun_device, network_policies.as_ref()) {
                 Ok(()) => {
                     self.policies_outdated = false;
-                    self.health.unblock(NETWORK_POLICIES);
+                    self.health.unblock(NETWORK_POLICIES_BLOCKER);
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot update the NetworkPolicy rules; retrying");
-                    self.health.block(NETWORK_POLICIES, error.to_string());
+                    self.health
+                        .block(NETWORK_POLICIES_BLOCKER, error.to_string());
                 }
             }
         }
@@ -107,7 +109,7 @@ impl Runner {
 }
 
 /// Returns the changed fields that take effect only after a restart.
-fn fixed(old: &Config, new: &Config) -> Vec<&'static str> {
+fn changes_needing_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let fields = [
         ("interfaces", old.interfaces != new.interfaces),
         ("tunDevice", old.tun_device != new.tun_device),

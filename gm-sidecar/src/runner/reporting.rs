@@ -5,20 +5,22 @@ use runtime::clock;
 use super::Runner;
 use crate::control::access_list::access_list;
 use crate::control::offenders;
-use crate::control::report::{DeviceReport, Report, count_packets, packet_report, replay_windows};
+use crate::control::report::{
+    DeviceReport, Report, fill_packet_counts, packet_report, replay_windows,
+};
 
 impl Runner {
     pub(super) fn report(&self) -> Report {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
         let mut offenders = self.data_path.offenders();
-        offenders.extend_from_slice(self.enforcement.clear_offenders());
+        offenders.extend_from_slice(self.enforcement.plaintext_offenders());
         let ready = self.health.ready();
         let now = clock::now();
         let mut groups = self.member.status(now);
         for group in &mut groups {
-            count_packets(&mut group.traffic_keys, &statistics);
-            group.last_offenders = offenders::of_group(group.group_id, &offenders, now);
+            fill_packet_counts(&mut group.traffic_keys, &statistics);
+            group.last_offenders = offenders::for_group(group.group_id, &offenders, now);
         }
         Report {
             name: self.config.name.clone(),

@@ -13,26 +13,26 @@ use runtime::health::Health;
 use runtime::shutdown::{Shutdown, Trigger};
 use tokio::sync::mpsc;
 
-use super::drops::Drops;
+use super::drops::DropLogLimiter;
 use super::enforcement::Enforcement;
-use super::event_log::Journal;
-use super::monitoring::KernelNews;
-use super::{Handover, Inputs, RunOptions, Runner};
-use crate::config::{Config, ConfigError, FailureMode, Remains};
-use crate::datapath::{self, Files, Handle, StartError};
-use crate::firewall::{Guard, GuardError, raw_sockets};
+use super::event_log::EventLog;
+use super::monitoring::KernelEvents;
+use super::{Handover, RunOptions, Runner, RunnerInputs};
+use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
+use crate::datapath::{self, DatapathFds, Handle, StartError};
+use crate::firewall::{Firewall, FirewallError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
 use crate::{control, credentials, messages, metrics, network_policies, privileges};
 
 /// Capacity of the control socket's command channel.
-const COMMANDS: usize = 16;
+const COMMAND_QUEUE_LEN: usize = 16;
 
 /// Error starting or running a member. Each message includes a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
-    Guard(#[from] GuardError),
+    Firewall(#[from] FirewallError),
     #[error(transparent)]
     Credentials(#[from] ConfigError),
     #[error(transparent)]
@@ -40,7 +40,7 @@ pub enum RunError {
     #[error(transparent)]
     Network(#[from] NetworkError),
     /// The TUN device, the ESP sockets or the packet threads could not be set up.
-    #[error("{}", explain_start(.0))]
+    #[error("{}", describe_start_error(.0))]
     DataPath(#[source] StartError),
     /// The control socket or the metrics endpoint could not be bound.
     #[error("{0}")]
@@ -50,9 +50,11 @@ pub enum RunError {
 /// Installs the firewall rules for the time before a policy is known. Requires a tokio runtime.
 /// Errors: On a [`RunError`], any previous rules stay active. Without previous rules, a fail-close
 /// member's traffic is blocked.
-pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
+pub async fn install_initial_firewall(
+    config: &Config,
+) -> Result<(Firewall, TrafficPlan), RunError> {
     let closed = config.failure_mode == FailureMode::FailClosed;
-    let guard = Guard {
+    let firewall = Firewall {
         member: config.name.clone(),
         interfaces: config.interfaces.clone(),
         device: config.tun_device.clone(),
@@ -60,33 +62,33 @@ pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
         ike_ports: vec![config.ike.port],
         rekey_groups: Vec::new(),
         operator: None,
-        confined: None,
-        host_translates: false,
+        restrict_mark_to_ports: None,
+        host_has_nat: false,
     };
-    let plan = TrafficPlan::before_registration(closed, config.clear_before_registration());
+    let plan = TrafficPlan::before_registration(closed, config.plaintext_before_registration());
     if closed {
-        let result = close_with(&guard, &plan).await;
-        if let Err(RunError::Guard(_)) = &result {
-            close_by_routes(config, &plan).await;
+        let result = install_firewall_checked(&firewall, &plan).await;
+        if let Err(RunError::Firewall(_)) = &result {
+            block_with_routes(config, &plan).await;
         }
         result?;
-    } else if guard.is_in_force()? {
+    } else if firewall.is_active()? {
         // Keep the existing rules until a fail-open member is running, so that a failed start does
         // not remove them.
         check_interfaces(&config.interfaces).await?;
     } else {
-        close_with(&guard, &plan).await?;
+        install_firewall_checked(&firewall, &plan).await?;
     }
-    Ok((guard, plan))
+    Ok((firewall, plan))
 }
 
 /// Blocks traffic on the protected interfaces with routes, as a fallback when the firewall cannot
 /// be installed.
-async fn close_by_routes(config: &Config, plan: &TrafficPlan) {
+async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
     let closed = async {
         let (interfaces, device) = (&config.interfaces, &config.tun_device);
         let mut network = Network::open(&config.network, interfaces, device).await?;
-        network.refuse(plan).await
+        network.block_with_routes(plan).await
     };
     match closed.await {
         Ok(()) => tracing::warn!(
@@ -99,18 +101,21 @@ async fn close_by_routes(config: &Config, plan: &TrafficPlan) {
 
 /// Validates the interfaces and installs the rules for `plan`. Errors: Returns a [`RunError`]. If
 /// an interface cannot be protected, first calls [`ensure_fallback_rules`].
-pub(crate) async fn close_with(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
-    if let Err(unfit) = check_interfaces(&guard.interfaces).await {
-        hold(guard, plan).await?;
-        return Err(unfit.into());
+pub(crate) async fn install_firewall_checked(
+    firewall: &Firewall,
+    plan: &TrafficPlan,
+) -> Result<(), RunError> {
+    if let Err(unsuitable) = check_interfaces(&firewall.interfaces).await {
+        ensure_fallback_rules(firewall, plan).await?;
+        return Err(unsuitable.into());
     }
-    Ok(guard.install(plan)?)
+    Ok(firewall.install(plan)?)
 }
 
 /// Installs fallback firewall rules from the readable parts of the invalid configuration at `path`.
-pub async fn close_despite(path: &Path) -> Result<(), RunError> {
-    match Remains::read(path) {
-        Some(Remains { guard, plan }) => hold(&guard, &plan).await,
+pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
+    match FallbackRules::read(path) {
+        Some(FallbackRules { firewall, plan }) => ensure_fallback_rules(&firewall, &plan).await,
         None => {
             tracing::warn!(
                 "the firewall rules are unchanged: the configuration has no valid member name"
@@ -122,22 +127,22 @@ pub async fn close_despite(path: &Path) -> Result<(), RunError> {
 
 /// Keeps a previous process's rules if there are any, because they reflect a working configuration.
 /// Otherwise installs `plan`, on all interfaces if the configured interfaces are invalid.
-async fn hold(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
-    if guard.is_in_force()? {
+async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Result<(), RunError> {
+    if firewall.is_active()? {
         tracing::warn!("the previous firewall rules stay active");
         return Ok(());
     }
-    let mut guard = guard.clone();
-    if check_interfaces(&guard.interfaces).await.is_err() {
-        guard.interfaces.clear();
+    let mut firewall = firewall.clone();
+    if check_interfaces(&firewall.interfaces).await.is_err() {
+        firewall.interfaces.clear();
     }
-    guard.install(plan)?;
+    firewall.install(plan)?;
     tracing::warn!(
         closed = plan.closed,
-        interfaces = if guard.interfaces.is_empty() {
+        interfaces = if firewall.interfaces.is_empty() {
             "all".to_owned()
         } else {
-            guard.interfaces.join(", ")
+            firewall.interfaces.join(", ")
         },
         "firewall rules active until the member starts or `gm-sidecar cleanup` removes them"
     );
@@ -149,15 +154,17 @@ async fn hold(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
 /// stay active.
 pub async fn run(
     config: Config,
-    (guard, plan): (Guard, TrafficPlan),
+    (firewall, plan): (Firewall, TrafficPlan),
     options: RunOptions,
-    inputs: Inputs,
+    inputs: RunnerInputs,
     trigger: Trigger,
     shutdown: Shutdown,
 ) -> Result<Option<Handover>, RunError> {
     let settings = credentials::group_settings(&config)?;
-    for (group, error) in credentials::doubts(&settings, runtime::clock::since_epoch().as_secs()) {
-        if error.is_temporal() {
+    for (group, error) in
+        credentials::certificate_warnings(&settings, runtime::clock::since_epoch().as_secs())
+    {
+        if error.is_validity_period_error() {
             tracing::warn!(group, %error, "key servers refuse this member until its certificate is renewed");
         }
     }
@@ -170,22 +177,22 @@ pub async fn run(
     network_policies::install(&config.name, device, policies)?;
     let mut network =
         Network::open(&config.network, &config.interfaces, &config.tun_device).await?;
-    let inherited = options.inheritance.map(|inheritance| {
-        network.succeed(inheritance.routes);
-        (inheritance.predecessor, inheritance.files)
+    let inherited = options.inherited.map(|state| {
+        network.take_over(state.routes);
+        (state.predecessor, state.fds)
     });
-    let (predecessor, files) = inherited.unzip();
+    let (predecessor, fds) = inherited.unzip();
     check_interfaces(&config.interfaces).await?;
     if plan.closed {
-        name_other_tunnels(&config.tun_device).await;
+        warn_about_other_tunnels(&config.tun_device).await;
     }
     let control = control::bind(&config.control_socket()).map_err(RunError::Endpoint)?;
-    if let Err(error) = privileges::reduce() {
+    if let Err(error) = privileges::drop_unneeded() {
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
-    let data_path = start_data_path(&config, &network, files).await?;
-    if guard.confined.is_some() {
-        raw_sockets::block_frames_to_device(&guard);
+    let data_path = start_data_path(&config, &network, fds).await?;
+    if firewall.restrict_mark_to_ports.is_some() {
+        raw_sockets::block_frames_to_device(&firewall);
     }
     if let Some(datagrams) = data_path.ike_datagrams() {
         ike.share_esp_port(datagrams, data_path.ike_sender());
@@ -193,7 +200,7 @@ pub async fn run(
     let unknown_spis = data_path.unknown_spi_events();
 
     let registry = Arc::new(metrics::registry(inputs.latest.clone()));
-    let (commands, queue) = mpsc::channel(COMMANDS);
+    let (commands, queue) = mpsc::channel(COMMAND_QUEUE_LEN);
     let endpoint = control::serve(
         control,
         commands,
@@ -215,16 +222,16 @@ pub async fn run(
     let member = GroupMember::new(
         settings,
         config.failure_mode,
-        config.clear_before_registration(),
+        config.plaintext_before_registration(),
         now,
     )
     .with_roster(inputs.operator.is_some())
     .open_until(options.open_until);
     let interfaces = network.interface_indices().await?;
-    let without_multicast = network.without_multicast().await?;
-    let news = KernelNews::listen(&guard.member);
+    let without_multicast = network.interfaces_without_multicast().await?;
+    let kernel_events = KernelEvents::subscribe(&firewall.member);
     let tun = data_path.tun_index();
-    let mut enforcement = Enforcement::new(guard, plan, &interfaces, tun, health.clone());
+    let mut enforcement = Enforcement::new(firewall, plan, &interfaces, tun, health.clone());
     enforcement.set_ike_ports(ike.ports());
     enforcement.set_key_servers(&key_servers);
     let mut runner = Runner {
@@ -235,23 +242,23 @@ pub async fn run(
         enforcement,
         tables: inputs.tables,
         policies_outdated: false,
-        news,
+        kernel_events,
         operator: inputs.operator,
         data_path,
-        journal: Journal::default(),
+        event_log: EventLog::default(),
         without_multicast,
-        ticks_to_leave: 0,
+        drain_ticks: 0,
         enforce_at: None,
         health,
         latest: inputs.latest,
         started: now,
-        drops: Drops::default(),
+        drop_log: DropLogLimiter::default(),
     };
     // Notify systemd before registering. At boot the network waits for this unit, so no key server
     // is reachable until then.
-    runtime::notify::serving(&runner.health);
+    runtime::notify::report_started(&runner.health);
     if let Some(predecessor) = predecessor {
-        runner.succeed(predecessor).await;
+        runner.take_over(predecessor).await;
     }
     runner
         .serve(unknown_spis, queue, inputs.updates, shutdown)
@@ -259,18 +266,21 @@ pub async fn run(
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {
             successor,
-            routes: runner.network.position(),
+            routes: runner.network.slots(),
             data_path: runner.data_path,
         })),
-        None => runner.end(options.remove_guard).await.map(|()| None),
+        None => runner
+            .shutdown(options.remove_firewall)
+            .await
+            .map(|()| None),
     }
 }
 
-async fn name_other_tunnels(own: &str) {
+async fn warn_about_other_tunnels(own: &str) {
     match other_tunnels(own).await {
         Ok(devices) if devices.is_empty() => {}
         Ok(devices) => {
-            runtime::tell!(&messages::OTHER_TUNNELS, devices = devices.join(", "));
+            runtime::log_event!(&messages::OTHER_TUNNELS, devices = devices.join(", "));
         }
         Err(error) => tracing::warn!(%error, "cannot check for other tunnels on this machine"),
     }
@@ -299,11 +309,11 @@ async fn serve_metrics(
 async fn start_data_path(
     config: &Config,
     network: &Network,
-    inherited: Option<Files>,
+    inherited: Option<DatapathFds>,
 ) -> Result<Handle, RunError> {
     let link_mtu = match config.mtu_bytes {
         0 => network.link_mtu().await?,
-        octets => octets,
+        bytes => bytes,
     };
     let settings = datapath::Config {
         member: config.name.clone(),
@@ -314,21 +324,21 @@ async fn start_data_path(
         raw: true,
         multicast_interface: network.first_interface_index().await?,
         queues: config.queues(),
-        forwards: network::forwards(),
+        forwards: network::is_forwarding(),
         ..datapath::Config::default()
     };
     let data_path = match inherited {
-        Some(files) => datapath::stand_by(settings, files),
+        Some(fds) => datapath::start_standby(settings, fds),
         None => datapath::start(settings),
     }
     .map_err(RunError::DataPath)?;
-    network.fit_trains(data_path.tun_index()).await;
-    data_path.copy_multicast(config.multicast_copies());
+    network.limit_gso_size(data_path.tun_index()).await;
+    data_path.set_multicast_copies(config.multicast_copies());
     Ok(data_path)
 }
 
 /// Formats a data path start error with its cause and remedy.
-fn explain_start(error: &StartError) -> String {
+fn describe_start_error(error: &StartError) -> String {
     let source =
         std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
     let advice = match (error, source.map(io::Error::kind)) {

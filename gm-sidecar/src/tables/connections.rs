@@ -12,10 +12,10 @@ use gm_core::feed::{Change, Target};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::netfilter::conntrack::{self, Packets};
+use crate::netfilter::conntrack::{self, ConntrackTuple};
 
 /// Deletes the conntrack entries that `changes` have made stale.
-pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
+pub(super) fn delete_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
     let relevant = changes
         .iter()
         .filter(|it| it.before.is_none() || it.keep_flows.is_some());
@@ -23,17 +23,17 @@ pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
     if changes.is_empty() {
         return;
     }
-    let is_stale = |sent: &Packets, reply: &Packets| {
-        let address = sent.destination?;
+    let is_stale = |original: &ConntrackTuple, reply: &ConntrackTuple| {
+        let address = original.destination?;
         let target = Target {
-            family: Family::of(address),
+            family: Family::from_address(address),
             address: Some(address),
-            protocol: match sent.protocol? {
+            protocol: match original.protocol? {
                 Protocol::Udp => ServiceProtocol::Udp,
                 Protocol::Tcp => ServiceProtocol::Tcp,
                 _ => return None,
             },
-            port: sent.destination_port?,
+            port: original.destination_port?,
         };
         let node_port = Target {
             address: None,
@@ -42,10 +42,10 @@ pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
         let at_node = || changes.get(&node_port).filter(|_| nodes.contains(&address));
         Some(match &changes.get(&target).or_else(at_node)?.keep_flows {
             Some(endpoints) => !endpoints.contains(&(reply.source?, reply.source_port?).into()),
-            None => !reply.seen && reply.source == sent.destination,
+            None => !reply.seen && reply.source == original.destination,
         })
     };
-    match conntrack::forget(|sent, reply| is_stale(sent, reply) == Some(true)) {
+    match conntrack::delete_matching(|original, reply| is_stale(original, reply) == Some(true)) {
         Ok(0) => {}
         Ok(count) => tracing::info!(count, "deleted stale conntrack entries of changed Services"),
         Err(error) => {

@@ -17,18 +17,18 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
-use crate::firewall::{LINK_CONTROL, selector_match, transport_match, words};
+use crate::firewall::{ND_AND_MLD_TYPES, family_keywords, selector_match, transport_match};
 use crate::netfilter::elements::Writer;
 
 /// Maximum number of elements in each flow set.
-const CAPACITY: usize = 512;
+const SET_CAPACITY: usize = 512;
 
 /// Time after its last packet at which a flow expires from its set.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+const FLOW_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Inputs from which the roster table's rules are generated.
 #[derive(Clone, PartialEq)]
-pub(super) struct Rules {
+pub(super) struct RuleInputs {
     pub(super) plan: TrafficPlan,
     pub(super) device: String,
     /// The mark of the member's own packets.
@@ -38,28 +38,28 @@ pub(super) struct Rules {
     pub(super) denies_outsiders: bool,
 }
 
-fn kinds() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
+fn flow_categories() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
     [Outsider, Migrating, NoRule, Exception]
         .into_iter()
         .flat_map(|reason| [(Inbound, reason), (Outbound, reason)])
 }
 
 /// Returns the name of a chain, which is also the name prefix of its sets.
-fn name(direction: FlowDirection, reason: ExposureReason) -> String {
+fn chain_name(direction: FlowDirection, reason: ExposureReason) -> String {
     format!("{direction:?}_{reason:?}").to_lowercase()
 }
 
 pub(super) fn sets() -> String {
-    let seconds = TIMEOUT.as_secs();
+    let seconds = FLOW_TIMEOUT.as_secs();
     let options =
-        format!("size {CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+        format!("size {SET_CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
     let mut text = format!("set overflow {{ type inet_proto; {options} }}\n");
-    for (_, version) in [Family::V4, Family::V6].map(words) {
+    for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             text,
             "set peers_{version} {{ type {version}_addr; {options} }}"
         );
-        for name in kinds().map(|(direction, reason)| name(direction, reason)) {
+        for name in flow_categories().map(|(direction, reason)| chain_name(direction, reason)) {
             let _ = writeln!(
                 text,
                 "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {options} }}"
@@ -76,14 +76,14 @@ fn peer_field(direction: FlowDirection) -> &'static str {
     }
 }
 
-pub(super) fn chains(rules: &Rules) -> String {
+pub(super) fn chains(rules: &RuleInputs) -> String {
     let mut text = "chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n".to_owned();
-    for (direction, reason) in kinds() {
-        let (name, peer) = (name(direction, reason), peer_field(direction));
-        let is_refused = rules.denies_outsiders && (direction, reason) == (Inbound, Outsider);
-        let verdict = if is_refused { "goto refuse" } else { "accept" };
+    for (direction, reason) in flow_categories() {
+        let (name, peer) = (chain_name(direction, reason), peer_field(direction));
+        let is_rejected = rules.denies_outsiders && (direction, reason) == (Inbound, Outsider);
+        let verdict = if is_rejected { "goto refuse" } else { "accept" };
         let _ = writeln!(text, "chain {name} {{");
-        for (ip, version) in [Family::V4, Family::V6].map(words) {
+        for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
             for (protocols, port) in [
                 ("tcp", "th dport"),
                 ("{ udp, sctp }", "th dport"),
@@ -100,7 +100,7 @@ pub(super) fn chains(rules: &Rules) -> String {
         // rule.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
-    let Rules {
+    let RuleInputs {
         device,
         own_mark,
         control_ports,
@@ -133,7 +133,7 @@ pub(super) fn chains(rules: &Rules) -> String {
              chain observe_{name} {{ type filter hook {hook}; policy accept;\n\
              ct direction reply accept\n{frequent}\n{local}name \"{device}\" accept\n{local} lo accept\n\
              meta l4proto tcp ct state new,established goto classify_{name}\n\
-             meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {LINK_CONTROL} }} accept\n\
+             meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n}}",
             classify(plan, direction)
         );
@@ -151,15 +151,15 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
             _ => entry.selector.clone(),
         };
         let reason = match entry.treatment {
-            Treatment::Clear if is_for_replies(&selector) => continue,
-            Treatment::Clear => Exception,
+            Treatment::Plaintext if is_for_replies(&selector) => continue,
+            Treatment::Plaintext => Exception,
             Treatment::Protect { .. } => Migrating,
         };
-        let chain = name(direction, reason);
+        let chain = chain_name(direction, reason);
         if selector.is_between_members() {
             // Match only protocol and ports, because packets between migrating members do not have
             // the roster mark.
-            let version = words(selector.family()).1;
+            let version = family_keywords(selector.family()).1;
             let _ = writeln!(
                 members,
                 "meta nfproto {version} {} goto {chain}",
@@ -169,17 +169,17 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
             let _ = writeln!(exceptions, "{} goto {chain}", selector_match(&selector));
         }
     }
-    for (ip, version) in [Family::V4, Family::V6].map(words) {
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             outsiders,
             "{ip} {} != @members_{version} goto {}",
             peer_field(direction),
-            name(direction, Outsider)
+            chain_name(direction, Outsider)
         );
     }
     format!(
         "{exceptions}{outsiders}{members}goto {}\n",
-        name(direction, NoRule)
+        chain_name(direction, NoRule)
     )
 }
 
@@ -190,18 +190,18 @@ fn is_for_replies(selector: &Selector) -> bool {
 }
 
 /// Reader for the flow sets of a table. All returned times are seconds since the last packet.
-pub(super) struct Reader<'a> {
+pub(super) struct FlowReader<'a> {
     pub(super) netlink: &'a mut Writer,
     pub(super) table: &'a str,
 }
 
-impl Reader<'_> {
+impl FlowReader<'_> {
     pub(super) fn flows(&mut self) -> io::Result<Vec<(Flow, u32)>> {
         let mut flows = Vec::new();
-        for (direction, reason) in kinds() {
+        for (direction, reason) in flow_categories() {
             let decode = |(key, idle): (Vec<u8>, u32)| {
                 let (peer, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
-                let (peer, port) = (address(peer)?, u16::from_be_bytes([high, low]));
+                let (peer, port) = (parse_address(peer)?, u16::from_be_bytes([high, low]));
                 Some((
                     Flow {
                         reason,
@@ -214,7 +214,7 @@ impl Reader<'_> {
                 ))
             };
             flows.extend(
-                self.both_versions(&name(direction, reason))?
+                self.read_both_families(&chain_name(direction, reason))?
                     .into_iter()
                     .filter_map(decode),
             );
@@ -226,34 +226,35 @@ impl Reader<'_> {
     /// `Bidirectional`.
     pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
         Ok(self
-            .both_versions("peers")?
+            .read_both_families("peers")?
             .iter()
-            .filter_map(|(key, _)| address(key))
+            .filter_map(|(key, _)| parse_address(key))
             .collect())
     }
 
     pub(super) fn last_overflow(&mut self) -> io::Result<Option<u32>> {
         Ok(self
-            .set("overflow".to_owned())?
+            .read_set("overflow".to_owned())?
             .into_iter()
             .map(|(_, idle)| idle)
             .min())
     }
 
-    fn both_versions(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
-        let mut elements = self.set(format!("{name}_ipv4"))?;
-        elements.extend(self.set(format!("{name}_ipv6"))?);
+    fn read_both_families(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
+        let mut elements = self.read_set(format!("{name}_ipv4"))?;
+        elements.extend(self.read_set(format!("{name}_ipv6"))?);
         Ok(elements)
     }
 
-    fn set(&mut self, name: String) -> io::Result<Vec<(Vec<u8>, u32)>> {
-        let idle = |left| u32::try_from(TIMEOUT.saturating_sub(left).as_secs()).unwrap_or(u32::MAX);
+    fn read_set(&mut self, name: String) -> io::Result<Vec<(Vec<u8>, u32)>> {
+        let idle =
+            |left| u32::try_from(FLOW_TIMEOUT.saturating_sub(left).as_secs()).unwrap_or(u32::MAX);
         let elements = self.netlink.list(self.table, name)?.into_iter();
         Ok(elements.map(|(key, left)| (key, idle(left))).collect())
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     version_4
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))

@@ -11,16 +11,16 @@ use gm_core::feed::{Probes, add_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;
 
-use super::flows::Reader;
+use super::flows::FlowReader;
 use super::probes::ProbeSocket;
 use super::{State, Tables};
 use crate::agent_api::{self, Request};
+use crate::await_or_pending;
 use crate::netfilter::tcp_conntrack::Connection;
-use crate::open_connections::{self, Sockets};
-use crate::or_never;
+use crate::open_connections::{self, TcpSockets};
 
 /// Interval between probes, and between reports during a migration.
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between reads of the flow sets outside a migration. New flows trigger a report.
 const READ_TICKS: u32 = 5;
 /// Maximum time between two reports.
@@ -41,18 +41,18 @@ impl Tables {
     /// Returns the current report if it is newer than `last`, and updates `last`.
     pub(crate) fn report_after(&self, last: &mut Option<Instant>) -> Option<Report> {
         let state = self.state();
-        let (report, made) = state.monitor.report.as_ref()?;
-        (last.replace(*made) != Some(*made)).then(|| report.clone())
+        let (report, created_at) = state.monitor.report.as_ref()?;
+        (last.replace(*created_at) != Some(*created_at)).then(|| report.clone())
     }
 
     /// Waits for a report newer than `last`.
-    pub(crate) async fn reported(&self, last: Option<Instant>) {
+    pub(crate) async fn wait_for_report(&self, last: Option<Instant>) {
         self.wait(|state| {
             state
                 .monitor
                 .report
                 .as_ref()
-                .is_some_and(|(_, made)| Some(*made) != last)
+                .is_some_and(|(_, created_at)| Some(*created_at) != last)
         })
         .await;
     }
@@ -70,15 +70,15 @@ impl Tables {
 
     /// Sends probes, responds to other members' probes and generates reports. Never returns.
     pub(crate) async fn monitor(self) {
-        self.wait(|state| !state.active.is_empty()).await;
-        let mut ticker = tokio::time::interval(TICK);
+        self.wait(|state| !state.roster_groups.is_empty()).await;
+        let mut ticker = tokio::time::interval(TICK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut socket, mut ticks) = (None::<ProbeSocket>, 0_u32);
         loop {
             let is_member = |address| self.state().step_with(address).is_some();
             tokio::select! {
-                response = or_never(socket.as_mut().map(|it| it.next_response(is_member))) => match response {
-                    Ok(peer) => self.state().monitor.probes.handle_answer(peer),
+                response = await_or_pending(socket.as_mut().map(|it| it.next_response(is_member))) => match response {
+                    Ok(peer) => self.state().monitor.probes.handle_response(peer),
                     Err(_) => socket = None,
                 },
                 _ = ticker.tick() => {
@@ -125,19 +125,22 @@ impl State {
     /// Returns the migration step that applies between the pod and `address`, or `None` for an
     /// outsider.
     fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
-        let mut active = self.active.iter().filter_map(|id| self.replicas.get(id));
+        let mut active = self
+            .roster_groups
+            .iter()
+            .filter_map(|id| self.replicas.get(id));
         active
             .any(|it| it.contains(address))
             .then(|| self.step_of(&address).min(self.own_step()))
     }
 
-    fn reader(&mut self) -> io::Result<Reader<'_>> {
+    fn reader(&mut self) -> io::Result<FlowReader<'_>> {
         let kernel = self
             .kernel
             .as_mut()
             .filter(|it| it.roster.is_current && it.roster.rules.is_some());
         let kernel = kernel.ok_or_else(|| io::Error::other("the roster table is not installed"))?;
-        Ok(Reader {
+        Ok(FlowReader {
             netlink: &mut kernel.writer,
             table: &kernel.roster.name,
         })
@@ -170,7 +173,7 @@ impl State {
             return Ok(BTreeSet::new());
         }
         let mut peers = BTreeSet::from_iter(self.reader()?.peers()?);
-        for connection in Sockets::list()?.open {
+        for connection in TcpSockets::list()?.open {
             let endpoints = self
                 .kernel
                 .as_ref()
@@ -190,7 +193,7 @@ impl State {
     /// the current Services and migration steps.
     pub(super) fn adopt_connections(&mut self) {
         match self.try_adopt() {
-            Ok(left) => self.monitor.not_adopted = left,
+            Ok(not_adopted) => self.monitor.not_adopted = not_adopted,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the pod's open connections; they may be reset")
             }
@@ -201,7 +204,7 @@ impl State {
         let Some(kernel) = self.kernel.as_ref().filter(|it| it.is_tracking) else {
             return Ok(Vec::new());
         };
-        let open = Sockets::list()?.open;
+        let open = TcpSockets::list()?.open;
         let is_to_service =
             |it: &Connection| kernel.services.tcp_endpoints(it.destination).is_some();
         let is_with_member = |it: &Connection| {
@@ -210,7 +213,7 @@ impl State {
                 .any(|group| group.contains(it.destination.ip()))
         };
         let untranslated =
-            open_connections::untranslated(open.iter().copied().filter(is_to_service))?;
+            open_connections::filter_without_nat(open.iter().copied().filter(is_to_service))?;
         let is_needed = open
             .iter()
             .any(|it| is_to_service(it) || is_with_member(it));
@@ -230,23 +233,23 @@ impl State {
 
     /// Replaces the report if its flows or problems changed, `REPORT_INTERVAL` has passed, or
     /// `force` is set.
-    pub(super) fn update_report(&mut self, always: bool) {
+    pub(super) fn update_report(&mut self, force: bool) {
         let now = clock::now();
-        let report = match self.observe(now) {
+        let report = match self.build_report(now) {
             Ok(report) => report,
             Err(error) => return tracing::trace!(%error, "cannot read the pod's flows"),
         };
-        let is_same = |(old, made): &(Report, Instant)| {
+        let is_same = |(old, created_at): &(Report, Instant)| {
             old.has_same_flows(&report)
                 && old.problems == report.problems
-                && now < *made + REPORT_INTERVAL
+                && now < *created_at + REPORT_INTERVAL
         };
-        if always || !self.monitor.report.as_ref().is_some_and(is_same) {
+        if force || !self.monitor.report.as_ref().is_some_and(is_same) {
             self.monitor.report = Some((report, now));
         }
     }
 
-    fn observe(&mut self, now: Instant) -> io::Result<Report> {
+    fn build_report(&mut self, now: Instant) -> io::Result<Report> {
         let mut reader = self.reader()?;
         let (flows, seconds_since_overflow) = (reader.flows()?, reader.last_overflow()?);
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
@@ -260,7 +263,7 @@ impl State {
         self.monitor.probes.set_step(step);
         self.monitor.probes.add_to(&mut report);
         add_flows(&mut report, flows, |peer| self.step_with(peer));
-        let mut named = BTreeSet::new();
+        let mut reported_peers = BTreeSet::new();
         for Connection {
             source,
             destination,
@@ -275,7 +278,9 @@ impl State {
                 .as_ref()
                 .and_then(|it| it.services.tcp_endpoints(*destination));
             for peer in endpoints.unwrap_or_default().iter().map(|it| it.ip()) {
-                if self.step_with(peer) == Some(MigrationStep::InboundOnly) && named.insert(peer) {
+                if self.step_with(peer) == Some(MigrationStep::InboundOnly)
+                    && reported_peers.insert(peer)
+                {
                     report.problems.push((peer, problem));
                 }
             }

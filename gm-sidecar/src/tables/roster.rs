@@ -14,10 +14,10 @@ use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
 use gm_core::ip::Family;
 
-use super::flows::{self, Rules};
+use super::flows::{self, RuleInputs};
 use crate::firewall::{
-    GuardError, LINK_CONTROL, ROSTER_MARK, TableFamily, commit, has_table, remove_table,
-    selector_match, words,
+    FirewallError, ND_AND_MLD_TYPES, ROSTER_MARK, TableFamily, commit, family_keywords, has_table,
+    remove_table, selector_match,
 };
 use crate::netfilter::elements::{Batch, Writer};
 
@@ -29,7 +29,7 @@ const MAX_LEARNED: usize = 16_384;
 const SENDS_PLAIN: &str = "sends_plain";
 const ACCEPTS_PLAIN: &str = "accepts_plain";
 
-pub(super) fn name(member: &str) -> String {
+pub(super) fn table_name(member: &str) -> String {
     format!("getvpn_{member}_roster")
 }
 
@@ -38,7 +38,7 @@ pub(super) struct RosterTable {
     pub(super) name: String,
     /// Inputs of the installed rules. `None` if there is no table or a previous process installed
     /// it.
-    pub(super) rules: Option<Rules>,
+    pub(super) rules: Option<RuleInputs>,
     /// Migration steps of the addresses that are not yet at `Bidirectional`.
     pub(super) steps: BTreeMap<IpAddr, MigrationStep>,
     /// Whether the kernel's table matches this struct.
@@ -48,7 +48,7 @@ pub(super) struct RosterTable {
 impl RosterTable {
     pub(super) fn new(member: &str) -> Self {
         Self {
-            name: name(member),
+            name: table_name(member),
             rules: None,
             steps: BTreeMap::new(),
             is_current: false,
@@ -66,7 +66,7 @@ impl RosterTable {
         writer: &mut Writer,
         active: &[&Replica],
         changes: &Changes,
-    ) -> Result<bool, GuardError> {
+    ) -> Result<bool, FirewallError> {
         let is_current = std::mem::take(&mut self.is_current) && !changes.everything;
         let old_steps = std::mem::replace(&mut self.steps, Replica::steps(active));
         if active.is_empty() {
@@ -94,10 +94,10 @@ impl RosterTable {
 
     /// Replaces the roster sets and, if `self.rules` is set, the chains. Keeps learned addresses
     /// and recorded flows.
-    fn install(&self, active: &[&Replica]) -> Result<(), GuardError> {
+    fn install(&self, active: &[&Replica]) -> Result<(), FirewallError> {
         let (table, seconds) = (&self.name, LEARNED_TIMEOUT.as_secs());
         let (mut sets, mut commands) = (flows::sets(), String::new());
-        for (_, version) in [Family::V4, Family::V6].map(words) {
+        for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
             let _ = writeln!(
                 sets,
                 "set learned_{version} {{ type {version}_addr; size {MAX_LEARNED}; flags dynamic,timeout; timeout {seconds}s; }}"
@@ -151,15 +151,15 @@ fn change_steps(
 
 /// Returns rules that mark packets whose `peer` field is a member's address, unless either endpoint
 /// is in the set `plain`. Appends the helper chains to `chains`.
-fn marks(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
+fn mark_rules(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
     let (mark, mut rules) = (
         format!("meta mark set {ROSTER_MARK:#x} accept"),
         String::new(),
     );
-    for (ip, version) in [Family::V4, Family::V6].map(words) {
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             chains,
-            "chain mark_{peer}_{version} {{\nicmpv6 type {{ {LINK_CONTROL} }} accept\n\
+            "chain mark_{peer}_{version} {{\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              {ip} saddr != @{ACCEPTS_PLAIN}_{version} {ip} daddr != @{ACCEPTS_PLAIN}_{version} {mark}\n\
              udp dport {HELLO_PORT} {mark}\n\
              {ip} {own} @{ACCEPTS_PLAIN}_{version} update @peers_{version} {{ {ip} {peer} }}\n\
@@ -176,15 +176,15 @@ fn marks(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
 }
 
 fn chains(
-    Rules {
+    RuleInputs {
         plan,
         device,
         own_mark,
         ..
-    }: &Rules,
+    }: &RuleInputs,
 ) -> String {
     let (mut members, mut hellos, mut learn) = (String::new(), String::new(), String::new());
-    for (ip, version) in [Family::V4, Family::V6].map(words) {
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let (is_member, update) = (
             format!("{ip} saddr @members_{version}"),
             format!("update @learned_{version} {{ {ip} saddr }}"),
@@ -207,8 +207,8 @@ fn chains(
         let _ = writeln!(by_networks, "{} accept", selector_match(selector));
     }
     let mut marking = String::new();
-    let outbound = marks(&mut marking, "saddr", "daddr", SENDS_PLAIN);
-    let inbound = marks(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
+    let outbound = mark_rules(&mut marking, "saddr", "daddr", SENDS_PLAIN);
+    let inbound = mark_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
     // The `route` chain runs after Service DNAT. The `leaving` chain runs just before the firewall,
     // and covers forwarded packets and packets whose mark other rules changed.
     format!(

@@ -19,12 +19,15 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::connections;
-use crate::firewall::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
+use crate::firewall::{
+    FirewallError, TableFamily, commit, delete_table_commands, family_keywords, has_table,
+    remove_table,
+};
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
 
 /// Maximum number of random draws when picking an endpoint. Each draw succeeds with probability
 /// above one half, so the load is skewed by less than 0.1%.
-const ATTEMPTS: usize = 10;
+const MAX_PICK_ATTEMPTS: usize = 10;
 
 /// The table always has chains for up to 2^4 endpoints, so that most Services can grow without new
 /// rules.
@@ -32,13 +35,13 @@ const MIN_LEVEL: u32 = 4;
 
 /// IP version of a target, and whether the target is a node port. Each kind has its own maps and
 /// chains.
-type Kind = (Family, bool);
+type TargetKind = (Family, bool);
 
 /// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
-struct Rules {
+struct RuleInputs {
     /// Base-2 logarithm of the maximum number of endpoints per target, for each target kind in use.
-    levels: BTreeMap<Kind, u32>,
+    levels: BTreeMap<TargetKind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
 
@@ -48,13 +51,13 @@ pub(super) struct ServiceTable {
     mark: u32,
     translations: Translations,
     nodes: BTreeSet<IpAddr>,
-    passed: BTreeSet<IpAddr>,
-    rules: Rules,
+    passthrough: BTreeSet<IpAddr>,
+    rules: RuleInputs,
     /// Whether the kernel's table matches this struct.
     is_current: bool,
 }
 
-pub(super) fn name(member: &str) -> String {
+pub(super) fn table_name(member: &str) -> String {
     format!("getvpn_{member}_services")
 }
 
@@ -63,12 +66,12 @@ impl ServiceTable {
     /// for session affinity.
     pub(super) fn new(member: &str, mark: u32, seed: String) -> Self {
         Self {
-            name: name(member),
+            name: table_name(member),
             mark,
             translations: Translations::new(seed),
             nodes: BTreeSet::new(),
-            passed: BTreeSet::new(),
-            rules: Rules::default(),
+            passthrough: BTreeSet::new(),
+            rules: RuleInputs::default(),
             is_current: false,
         }
     }
@@ -76,7 +79,7 @@ impl ServiceTable {
     /// Marks the table as outdated if another process has removed it.
     pub(super) fn verify(&mut self) {
         self.is_current &=
-            self.rules == Rules::default() || has_table(TableFamily::Inet, &self.name);
+            self.rules == RuleInputs::default() || has_table(TableFamily::Inet, &self.name);
     }
 
     /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the
@@ -87,7 +90,7 @@ impl ServiceTable {
         sources: &[&Items],
         settings: &Settings,
         changes: &Changes,
-    ) -> Result<bool, GuardError> {
+    ) -> Result<bool, FirewallError> {
         let mut batch = Batch::default();
         let before = self.rules.clone();
         if changes.everything || changes.addresses {
@@ -109,15 +112,15 @@ impl ServiceTable {
                 let known = self.rules.levels.entry(kind(*target)).or_insert(MIN_LEVEL);
                 *known = level(endpoints).max(*known);
             }
-            replace(&mut batch, *target, before.as_deref(), after.as_deref());
+            replace_endpoints(&mut batch, *target, before.as_deref(), after.as_deref());
         }
         let keeps_rules = std::mem::take(&mut self.is_current) && self.rules == before;
-        let is_empty = self.rules == Rules::default();
+        let is_empty = self.rules == RuleInputs::default();
         if !keeps_rules || (!is_empty && writer.commit(&self.name, batch).is_err()) {
             self.install()?;
         }
         self.is_current = true;
-        connections::forget_stale(&changed, &self.nodes);
+        connections::delete_stale(&changed, &self.nodes);
         Ok(changed.iter().any(|it| it.before.is_none()))
     }
 
@@ -134,7 +137,11 @@ impl ServiceTable {
         let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
         for (set, old, new) in [
             ("nodes", &mut self.nodes, nodes),
-            ("passed", &mut self.passed, passed.collect::<BTreeSet<_>>()),
+            (
+                "passed",
+                &mut self.passthrough,
+                passed.collect::<BTreeSet<_>>(),
+            ),
         ] {
             for address in old.symmetric_difference(&new) {
                 batch.set_address(set, *address, new.contains(address));
@@ -146,38 +153,38 @@ impl ServiceTable {
     }
 
     /// Replaces the whole table in one transaction.
-    fn install(&self) -> Result<(), GuardError> {
-        if self.rules == Rules::default() {
+    fn install(&self) -> Result<(), FirewallError> {
+        if self.rules == RuleInputs::default() {
             return remove_table(TableFamily::Inet, &self.name);
         }
         let mut batch = Batch::default();
-        for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passed)] {
+        for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passthrough)] {
             for address in addresses {
                 batch.set_address(set, *address, true);
             }
         }
         for (target, endpoints) in self.translations.iter() {
-            replace(&mut batch, target, None, Some(endpoints));
+            replace_endpoints(&mut batch, target, None, Some(endpoints));
         }
-        let (name, rules) = (&self.name, self.rules.text(self.mark));
-        let (reset, elements) = (without("inet", name), batch.commands(name));
+        let (name, rules) = (&self.name, self.rules.render(self.mark));
+        let (reset, elements) = (delete_table_commands("inet", name), batch.commands(name));
         commit(&format!(
             "{reset}table inet {name} {{\n{rules}}}\n{elements}"
         ))
     }
 }
 
-impl Rules {
-    fn text(&self, mark: u32) -> String {
+impl RuleInputs {
+    fn render(&self, mark: u32) -> String {
         let mut text = String::new();
-        for (_, version) in [Family::V4, Family::V6].map(words) {
+        for (_, version) in [Family::V4, Family::V6].map(family_keywords) {
             let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
             let _ = writeln!(text, "set passed_{version} {{ type {version}_addr; }}");
         }
         text.push_str("chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n");
         let mut lookups = String::new();
         for (&(family, is_node_port), &levels) in &self.levels {
-            let ((ip, version), kind) = (words(family), prefix((family, is_node_port)));
+            let ((ip, version), kind) = (family_keywords(family), prefix((family, is_node_port)));
             let (condition, key) = match is_node_port {
                 true => (format!("{ip} daddr @nodes_{version} "), String::new()),
                 false => (String::new(), format!("{ip} daddr . ")),
@@ -190,7 +197,7 @@ impl Rules {
             );
             for level in 0..=levels {
                 let attempt = format!("jump {kind}_try_{level}; ");
-                let attempts = attempt.repeat(if level < 2 { 0 } else { ATTEMPTS });
+                let attempts = attempt.repeat(if level < 2 { 0 } else { MAX_PICK_ATTEMPTS });
                 let last = if level < 2 { level } else { level - 1 };
                 let _ = writeln!(
                     text,
@@ -213,7 +220,7 @@ impl Rules {
             unknown.push_str("ct state established accept\n");
         }
         for network in &self.service_networks {
-            let (ip, version) = words(Family::of(network.addr()));
+            let (ip, version) = family_keywords(Family::from_address(network.addr()));
             let _ = writeln!(
                 unknown,
                 "{ip} daddr {network} {ip} daddr != @passed_{version} meta mark != {mark:#x} counter drop"
@@ -231,14 +238,14 @@ impl Rules {
     }
 }
 
-fn kind(target: Target) -> Kind {
+fn kind(target: Target) -> TargetKind {
     (target.family, target.address.is_none())
 }
 
 /// Returns the name prefix of a target kind's maps and chains.
-fn prefix((family, is_node_port): Kind) -> String {
-    let place = if is_node_port { "node" } else { "service" };
-    format!("{place}_{}", words(family).1)
+fn prefix((family, is_node_port): TargetKind) -> String {
+    let scope = if is_node_port { "node" } else { "service" };
+    format!("{scope}_{}", family_keywords(family).1)
 }
 
 fn level(endpoints: &[SocketAddr]) -> u32 {
@@ -246,7 +253,7 @@ fn level(endpoints: &[SocketAddr]) -> u32 {
 }
 
 /// Appends the operations that change the endpoints of `target` from `before` to `after`.
-fn replace(
+fn replace_endpoints(
     batch: &mut Batch,
     target: Target,
     before: Option<&[SocketAddr]>,

@@ -14,7 +14,7 @@ use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
 use crate::firewall::{commit, list};
-use crate::test_netns::{in_own_network, ip};
+use crate::test_netns::{in_new_netns, ip};
 
 const GROUP: u32 = 7;
 const CONFIG: &str = "name: pod
@@ -28,13 +28,13 @@ groups:
 ";
 
 /// Test fixture whose tables receive one group's feed. All addresses in 10.244.0.0/24 are local.
-struct Pod {
+struct TestPod {
     tables: Tables,
     health: Health,
     items: Items,
 }
 
-impl Pod {
+impl TestPod {
     fn start(items: Items) -> Self {
         for command in [
             "link set lo up",
@@ -48,7 +48,7 @@ impl Pod {
             group_id: GROUP,
             name: "shop/wan".to_owned(),
         }];
-        tables.follow(Some(Settings {
+        tables.set_feed_settings(Some(Settings {
             groups,
             ..Settings::default()
         }));
@@ -73,7 +73,12 @@ impl Pod {
 
     /// Sets the endpoints for port 53 of `frontend`. Each endpoint is given as the last byte of its
     /// address.
-    fn serve(&mut self, protocol: ServiceProtocol, frontend: Option<&str>, endpoints: &[u8]) {
+    fn set_endpoints(
+        &mut self,
+        protocol: ServiceProtocol,
+        frontend: Option<&str>,
+        endpoints: &[u8],
+    ) {
         let port = Port {
             frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
             endpoints: endpoints
@@ -91,8 +96,8 @@ impl Pod {
     }
 }
 
-fn between_members() -> TrafficPlan {
-    let any = AddressRange::network(MEMBERS[0]);
+fn member_to_member_plan() -> TrafficPlan {
+    let any = AddressRange::from_network(MEMBERS[0]);
     let mut plan = TrafficPlan::default();
     plan.entries.push(PlanEntry {
         origin: Origin::Group(GROUP),
@@ -125,8 +130,11 @@ fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize>
 }
 
 /// Returns the table's handle, which changes when the table is replaced.
-fn handle() -> String {
-    let output = crate::firewall::nft(&["-a", "list", "table", "inet", &services::name("pod")], "");
+fn table_handle() -> String {
+    let output = crate::firewall::nft(
+        &["-a", "list", "table", "inet", &services::table_name("pod")],
+        "",
+    );
     let text = String::from_utf8(output.expect("listed").stdout).expect("text");
     text.lines().next().expect("a line").to_owned()
 }
@@ -134,17 +142,17 @@ fn handle() -> String {
 #[test]
 #[ignore = "needs root"]
 fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
-    in_own_network(|| {
-        let mut pod = Pod::start(Items::default());
+    in_new_netns(|| {
+        let mut pod = TestPod::start(Items::default());
         let listener = TcpListener::bind(("0.0.0.0", 5300)).expect("a server");
         pod.change(|items| items.nodes = [address("192.0.2.1")].into());
-        pod.serve(Tcp, None, &[9]);
-        pod.serve(Tcp, Some("10.96.0.7"), &[1]);
-        let first = handle();
+        pod.set_endpoints(Tcp, None, &[9]);
+        pod.set_endpoints(Tcp, Some("10.96.0.7"), &[1]);
+        let first = table_handle();
         let many: Vec<u8> = (1..=17).collect();
         for endpoints in [&[1, 2, 3, 4, 5][..], &[2, 5, 6], &[7], &many] {
-            assert_eq!(handle(), first);
-            pod.serve(Tcp, Some("10.96.0.7"), endpoints);
+            assert_eq!(table_handle(), first);
+            pod.set_endpoints(Tcp, Some("10.96.0.7"), endpoints);
             let counts = distribution(&listener, "10.96.0.7");
             assert!(
                 counts
@@ -154,13 +162,13 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
                 "{counts:?}"
             );
         }
-        assert_ne!(handle(), first, "17 endpoints need more rules");
+        assert_ne!(table_handle(), first, "17 endpoints need more rules");
         assert_eq!(
             distribution(&listener, "192.0.2.1"),
             [(endpoint(9), 400)].into()
         );
 
-        pod.serve(Tcp, Some("10.96.0.7"), &[]);
+        pod.set_endpoints(Tcp, Some("10.96.0.7"), &[]);
         let refused = TcpStream::connect(("10.96.0.7", 53)).expect_err("no endpoints");
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
 
@@ -176,10 +184,10 @@ fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
 
 #[test]
 #[ignore = "needs root"]
-fn udp_leaves_an_endpoint_that_is_gone_and_a_tcp_connection_to_it_goes_on() {
-    in_own_network(|| {
-        let mut pod = Pod::start(Items::default());
-        let [gone, stays] = [3, 4].map(|last| {
+fn endpoint_removal_moves_udp_flow_and_keeps_tcp_connection() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(Items::default());
+        let [removed, replacement] = [3, 4].map(|last| {
             let server = UdpSocket::bind(endpoint(last)).expect("a server");
             server
                 .set_read_timeout(Some(Duration::from_secs(30)))
@@ -188,20 +196,20 @@ fn udp_leaves_an_endpoint_that_is_gone_and_a_tcp_connection_to_it_goes_on() {
         });
         let listener = TcpListener::bind(endpoint(3)).expect("a server");
         for protocol in [Udp, Tcp] {
-            pod.serve(protocol, Some("10.96.0.7"), &[3]);
+            pod.set_endpoints(protocol, Some("10.96.0.7"), &[3]);
         }
         let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
         let mut stream = TcpStream::connect(("10.96.0.7", 53)).expect("connected");
         let (mut served, _) = listener.accept().expect("a connection");
         let mut byte = [0; 1];
         client.send_to(b"1", ("10.96.0.7", 53)).expect("sent");
-        gone.recv(&mut byte).expect("the first datagram");
+        removed.recv(&mut byte).expect("the first datagram");
 
         for protocol in [Udp, Tcp] {
-            pod.serve(protocol, Some("10.96.0.7"), &[4]);
+            pod.set_endpoints(protocol, Some("10.96.0.7"), &[4]);
         }
         client.send_to(b"2", ("10.96.0.7", 53)).expect("sent");
-        stays.recv(&mut byte).expect("the second datagram");
+        replacement.recv(&mut byte).expect("the second datagram");
         assert_eq!(&byte, b"2");
         stream.write_all(b"3").expect("written");
         served.read_exact(&mut byte).expect("the old connection");
@@ -212,40 +220,40 @@ fn udp_leaves_an_endpoint_that_is_gone_and_a_tcp_connection_to_it_goes_on() {
 #[test]
 #[ignore = "needs root"]
 fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
-    in_own_network(|| {
-        let mut pod = Pod::start(Items {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(Items {
             service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
             ..Items::default()
         });
         let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
         let sent = || ["10.96.0.7", "10.96.0.8"].map(|to| client.send_to(b"", (to, 53)).is_ok());
         assert_eq!(sent(), [false, false]);
-        pod.serve(Udp, Some("10.96.0.7"), &[3]);
+        pod.set_endpoints(Udp, Some("10.96.0.7"), &[3]);
         assert_eq!(sent(), [true, false]);
         pod.change(|items| items.passed = [address("10.96.0.8")].into());
         assert_eq!(sent(), [true, true]);
         // The kernel accepts the rules for IPv6 too.
-        pod.serve(Udp, Some("fd00::7"), &[]);
+        pod.set_endpoints(Udp, Some("fd00::7"), &[]);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
-    in_own_network(|| {
-        let mut pod = Pod::start(Items {
+fn roster_is_installed_only_while_a_rule_needs_it() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(Items {
             members: ["10.1.0.1", "fd00::1"].map(address).into(),
             ..Items::default()
         });
-        let mut plan = between_members();
+        let mut plan = member_to_member_plan();
         let listed = || {
-            let text = list(&["table", "inet", &roster::name("pod")]).unwrap_or_default();
+            let text = list(&["table", "inet", &roster::table_name("pod")]).unwrap_or_default();
             ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
         };
         assert_eq!(listed(), [false; 3]);
         // A running pod that joins a group allows plaintext until it has a policy.
-        pod.tables.finish(&TrafficPlan::default(), 1400);
-        assert!(pod.tables.prepare(&plan, Vec::new()));
+        pod.tables.finish_plan_update(&TrafficPlan::default(), 1400);
+        assert!(pod.tables.install_rosters(&plan, Vec::new()));
         assert_eq!(listed(), [true, false, true]);
         assert!(!pod.tables.state().can_send, "hellos would be unencrypted");
         pod.health.ready().expect_err("the pod is not admitted yet");
@@ -267,27 +275,30 @@ fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
 
         plan.entries[0].origin = Origin::Group(GROUP + 1);
         assert!(
-            !pod.tables.prepare(&plan, Vec::new()),
+            !pod.tables.install_rosters(&plan, Vec::new()),
             "this group has no feed"
         );
-        pod.tables.finish(&TrafficPlan::default(), 1400);
+        pod.tables.finish_plan_update(&TrafficPlan::default(), 1400);
         assert_eq!(listed(), [false; 3]);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn unencrypted_flows_are_reported_with_their_reason_and_a_full_table_hides_no_member() {
-    in_own_network(|| {
+fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
+    in_new_netns(|| {
         let member = address("10.1.0.1");
-        let pod = Pod::start(Items {
+        let pod = TestPod::start(Items {
             members: [member].into(),
             steps: [(member, MigrationStep::InboundOnly)].into(),
             ..Items::default()
         });
         ip("link add eth0 up arp off type veth peer other");
         ip("address add 10.1.0.9/24 dev eth0");
-        assert!(pod.tables.prepare(&between_members(), Vec::new()));
+        assert!(
+            pod.tables
+                .install_rosters(&member_to_member_plan(), Vec::new())
+        );
         let client = UdpSocket::bind("0.0.0.0:0").expect("a client");
         let send = |to: IpAddr, ports: std::ops::Range<u16>| {
             for port in ports {

@@ -9,17 +9,17 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_support::wait_until;
 
-use super::pair::{End, MARK, SPI_V4, SPI_V6};
+use super::pair::{MARK, SPI_V4, SPI_V6, TestHost};
 
 /// Payload of a plaintext broadcast that marks the end of a capture. Once it has been captured, so
 /// have all earlier packets.
-const LAST: &[u8] = b"the last datagram of a capture";
-const EVERYBODY: &str = "10.77.0.255:9";
+const END_MARKER: &[u8] = b"the last datagram of a capture";
+const BROADCAST_ADDRESS: &str = "10.77.0.255:9";
 
 pub(crate) struct Capture {
     child: Child,
     file: PathBuf,
-    clear: UdpSocket,
+    marker_socket: UdpSocket,
     _directory: tempfile::TempDir,
 }
 
@@ -31,25 +31,25 @@ pub(crate) struct Frame {
 
 impl Capture {
     /// Starts tcpdump on `host` and waits until it is listening.
-    pub(crate) fn start(end: &End) -> Self {
+    pub(crate) fn start(host: &TestHost) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("cable.pcap");
         let line = format!(
             "tcpdump -Z root -i eth0 -n -U --immediate-mode -s 0 -B 16384 -w {}",
             file.display()
         );
-        let mut child = end
+        let mut child = host
             .command(&line)
             .stderr(Stdio::piped())
             .spawn()
             .expect("tcpdump runs");
-        let said = BufReader::new(child.stderr.take().expect("piped"));
-        let listening = said
+        let stderr = BufReader::new(child.stderr.take().expect("piped"));
+        let listening = stderr
             .lines()
             .map_while(Result::ok)
             .any(|line| line.contains("listening on"));
         assert!(listening, "tcpdump listens");
-        let clear = end.within(|| {
+        let marker_socket = host.in_netns(|| {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
                 .expect("a socket");
             socket.set_mark(MARK).expect("root may mark");
@@ -59,7 +59,7 @@ impl Capture {
         Self {
             child,
             file,
-            clear,
+            marker_socket,
             _directory: directory,
         }
     }
@@ -67,39 +67,42 @@ impl Capture {
     /// Waits until all sent packets have been captured, then stops tcpdump and returns the frames.
     pub(crate) fn stop(mut self) -> Vec<Frame> {
         wait_until("the capture to be complete", || {
-            self.clear.send_to(LAST, EVERYBODY).expect("sent");
-            let octets = std::fs::read(&self.file).expect("the capture");
-            let end = &octets[octets.len().saturating_sub(4096)..];
-            end.windows(LAST.len()).any(|window| window == LAST)
+            self.marker_socket
+                .send_to(END_MARKER, BROADCAST_ADDRESS)
+                .expect("sent");
+            let bytes = std::fs::read(&self.file).expect("the capture");
+            let end = &bytes[bytes.len().saturating_sub(4096)..];
+            end.windows(END_MARKER.len())
+                .any(|window| window == END_MARKER)
         });
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a process number"));
         kill(pid, Signal::SIGTERM).expect("signal tcpdump");
         self.child.wait().expect("wait for exit");
-        let octets = std::fs::read(&self.file).expect("the capture");
-        let word = |at: usize| {
-            u32::from_le_bytes(octets[at..at + 4].try_into().expect("four bytes")) as usize
+        let bytes = std::fs::read(&self.file).expect("the capture");
+        let word = |offset: usize| {
+            u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes")) as usize
         };
         let mut frames = Vec::new();
-        let mut at = 24;
-        while at + 16 <= octets.len() {
-            let length = word(at + 8);
-            let Some(frame) = octets.get(at + 16..at + 16 + length) else {
+        let mut offset = 24;
+        while offset + 16 <= bytes.len() {
+            let length = word(offset + 8);
+            let Some(frame) = bytes.get(offset + 16..offset + 16 + length) else {
                 break;
             };
             frames.push(Frame {
                 ether_type: u16::from_be_bytes([frame[12], frame[13]]),
                 packet: frame[14..].to_vec(),
             });
-            at += 16 + length;
+            offset += 16 + length;
         }
-        frames.retain(|frame| !frame.packet.ends_with(LAST));
+        frames.retain(|frame| !frame.packet.ends_with(END_MARKER));
         frames
     }
 }
 
 impl Frame {
     /// Returns the offset and protocol number of the transport header.
-    fn upper(&self) -> (usize, u8) {
+    fn transport(&self) -> (usize, u8) {
         match self.ether_type {
             0x0800 => (usize::from(self.packet[0] & 15) * 4, self.packet[9]),
             0x86dd => (40, self.packet[6]),
@@ -109,10 +112,10 @@ impl Frame {
 
     /// Returns the frame's ESP packet or GSO batch, whether raw or UDP-encapsulated.
     pub(crate) fn esp(&self) -> Option<&[u8]> {
-        let esp = match self.upper() {
-            (at, 50) => self.packet.get(at..),
-            (at, 17) if self.packet.get(at + 2..at + 4)? == 4500u16.to_be_bytes() => {
-                self.packet.get(at + 8..)
+        let esp = match self.transport() {
+            (offset, 50) => self.packet.get(offset..),
+            (offset, 17) if self.packet.get(offset + 2..offset + 4)? == 4500u16.to_be_bytes() => {
+                self.packet.get(offset + 8..)
             }
             _ => None,
         }?;
@@ -125,9 +128,9 @@ impl Frame {
         if self.ether_type != 0x0800 {
             return None;
         }
-        let address = |at: usize| -> Option<IpAddr> {
-            let octets: [u8; 4] = self.packet.get(at..at + 4)?.try_into().ok()?;
-            Some(octets.into())
+        let address = |offset: usize| -> Option<IpAddr> {
+            let bytes: [u8; 4] = self.packet.get(offset..offset + 4)?.try_into().ok()?;
+            Some(bytes.into())
         };
         Some((address(12)?, address(16)?, *self.packet.get(9)?))
     }
@@ -145,12 +148,12 @@ impl Frame {
     }
 
     /// Returns whether the frame is ARP, neighbour discovery, IGMP or MLD.
-    fn is_link_business(&self) -> bool {
-        match self.upper() {
+    fn is_link_control(&self) -> bool {
+        match self.transport() {
             _ if self.ether_type == 0x0806 => true,
-            (_, 2) => true,                                                   // IGMP
-            (at, 58) => self.packet.get(at).is_some_and(|kind| *kind >= 130), // ND, MLD
-            (at, 0) => self.packet.get(at).is_some_and(|next| *next == 58), // MLD after hop-by-hop
+            (_, 2) => true, // IGMP
+            (offset, 58) => self.packet.get(offset).is_some_and(|kind| *kind >= 130), // ND, MLD
+            (offset, 0) => self.packet.get(offset).is_some_and(|next| *next == 58), // MLD after hop-by-hop
             _ => false,
         }
     }
@@ -168,12 +171,12 @@ pub(crate) fn assert_only_esp(frames: &[Frame], secret: &[u8]) {
         "the capture saw the traffic"
     );
     for frame in frames {
-        let (at, protocol) = frame.upper();
+        let (offset, protocol) = frame.transport();
         assert!(
-            frame.esp().is_some() || frame.is_link_business(),
+            frame.esp().is_some() || frame.is_link_control(),
             "unencrypted: ether type {:#06x}, protocol {protocol}, {:02x?}",
             frame.ether_type,
-            frame.packet.get(at..at + 12)
+            frame.packet.get(offset..offset + 12)
         );
         assert!(!frame.contains(secret), "the secret is readable");
     }

@@ -15,30 +15,30 @@ use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::SenderId;
 use gm_core::offenders::Offence;
-use pair::{Manner, pair};
+use pair::{PairOptions, start_pair};
 use test_support::wait_until;
-use traffic::{SECRET, datagrams, ping, ping_with_class, tcp};
+use traffic::{SECRET, echo_udp, ping, ping_with_class, transfer_tcp};
 
 // GET VPN row 102
 #[test]
 #[ignore = "needs root"]
-fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
-    let pair = pair(Manner::default());
+fn ipv4_and_ipv6_traffic_is_udp_encapsulated_esp() {
+    let pair = start_pair(PairOptions::default());
     let capture = Capture::start(&pair.left);
     ping(&pair.left, pair.right.v4, 56);
     ping(&pair.right, pair.left.v6, 56);
-    tcp(&pair.left, &pair.right, pair.right.v4, 4 << 20);
-    tcp(&pair.right, &pair.left, pair.left.v4, 4 << 20);
-    tcp(&pair.left, &pair.right, pair.right.v6, 4 << 20);
-    datagrams(&pair.left, &pair.right, pair.right.v4, 1200, 200);
-    datagrams(&pair.right, &pair.left, pair.left.v6, 1200, 200);
+    transfer_tcp(&pair.left, &pair.right, pair.right.v4, 4 << 20);
+    transfer_tcp(&pair.right, &pair.left, pair.left.v4, 4 << 20);
+    transfer_tcp(&pair.left, &pair.right, pair.right.v6, 4 << 20);
+    echo_udp(&pair.left, &pair.right, pair.right.v4, 1200, 200);
+    echo_udp(&pair.right, &pair.left, pair.left.v6, 1200, 200);
     assert_only_esp(&capture.stop(), SECRET);
-    for end in [&pair.left, &pair.right] {
-        assert_eq!(end.all_drops(), [], "nothing is dropped");
+    for host in [&pair.left, &pair.right] {
+        assert_eq!(host.all_drops(), [], "nothing is dropped");
         // Poll, because the threads update the totals only at the end of a batch.
         wait_until("the counters to agree", || {
-            let totals = end.handle.counters().totals;
-            let sas = end.handle.sa_statistics();
+            let totals = host.handle.counters().totals;
+            let sas = host.handle.sa_statistics();
             let sent: u64 = sas.iter().map(|sa| sa.totals.sent_packets).sum();
             let received: u64 = sas.iter().map(|sa| sa.totals.received_packets).sum();
             let traffic = sent > 0 && received > 0;
@@ -50,16 +50,16 @@ fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
 // GET VPN row 5
 #[test]
 #[ignore = "needs root"]
-fn raw_esp_carries_both_versions() {
-    let pair = pair(Manner {
+fn raw_esp_carries_ipv4_and_ipv6() {
+    let pair = start_pair(PairOptions {
         encapsulation: Encapsulation::Raw,
-        ..Manner::default()
+        ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
     ping(&pair.left, pair.right.v4, 56);
     ping(&pair.right, pair.left.v6, 56);
-    tcp(&pair.left, &pair.right, pair.right.v4, 2 << 20);
-    tcp(&pair.left, &pair.right, pair.right.v6, 2 << 20);
+    transfer_tcp(&pair.left, &pair.right, pair.right.v4, 2 << 20);
+    transfer_tcp(&pair.left, &pair.right, pair.right.v6, 2 << 20);
     let frames = capture.stop();
     assert_only_esp(&frames, SECRET);
     assert_eq!(pair.right.all_drops(), []);
@@ -80,13 +80,13 @@ fn raw_esp_carries_both_versions() {
 // GET VPN row 7
 #[test]
 #[ignore = "needs root"]
-fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives_with_them() {
+fn preserves_dscp_and_ecn_in_outer_and_inner_header() {
     // DSCP Expedited Forwarding with ECT(0).
     const CLASS: u8 = 0xb8 | 0b10;
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
-        let pair = pair(Manner {
+        let pair = start_pair(PairOptions {
             encapsulation,
-            ..Manner::default()
+            ..PairOptions::default()
         });
         let capture = Capture::start(&pair.left);
         for address in [pair.right.v4, pair.right.v6] {
@@ -106,25 +106,25 @@ fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives
 
 #[test]
 #[ignore = "needs root"]
-fn datagrams_larger_than_the_path_arrive() {
-    let pair = pair(Manner::default());
+fn delivers_datagrams_larger_than_path_mtu() {
+    let pair = start_pair(PairOptions::default());
     ping(&pair.left, pair.right.v4, 8000);
     ping(&pair.left, pair.right.v6, 8000);
-    datagrams(&pair.left, &pair.right, pair.right.v4, 9000, 20);
-    datagrams(&pair.left, &pair.right, pair.right.v6, 9000, 20);
+    echo_udp(&pair.left, &pair.right, pair.right.v4, 9000, 20);
+    echo_udp(&pair.left, &pair.right, pair.right.v6, 9000, 20);
     assert_eq!(pair.right.all_drops(), []);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_captured_packet_sent_again_is_refused() {
-    let pair = pair(Manner {
+fn rejects_replayed_packet() {
+    let pair = start_pair(PairOptions {
         anti_replay: AntiReplay::COUNTER,
-        ..Manner::default()
+        ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
-    datagrams(&pair.left, &pair.right, pair.right.v4, 100, 5);
-    send_again(&pair, &capture.stop());
+    echo_udp(&pair.left, &pair.right, pair.right.v4, 100, 5);
+    replay_first_packet(&pair, &capture.stop());
     wait_until("the packet to be refused", || {
         pair.right.drops(DropReason::Replayed) == 1
     });
@@ -136,31 +136,38 @@ fn a_captured_packet_sent_again_is_refused() {
             .sum::<u64>(),
         1
     );
-    let named: Vec<_> = pair
+    let offenders: Vec<_> = pair
         .right
         .handle
         .offenders()
         .iter()
-        .map(|one| (one.group_id, one.source, one.sender_id, one.offence))
+        .map(|offender| {
+            (
+                offender.group_id,
+                offender.source,
+                offender.sender_id,
+                offender.offence,
+            )
+        })
         .collect();
     let sender = Some(SenderId(1));
-    assert_eq!(named, [(77, pair.left.v4, sender, Offence::Replayed)]);
+    assert_eq!(offenders, [(77, pair.left.v4, sender, Offence::Replayed)]);
 }
 
 // GET VPN row 135
 #[test]
 #[ignore = "needs root"]
-fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
-    let pair = pair(Manner {
+fn drops_and_counts_replay_outside_time_window() {
+    let pair = start_pair(PairOptions {
         // Disable the per-sender window, which would also detect the replay.
         anti_replay: AntiReplay {
-            time_window: Some(pair::LIMIT),
+            time_window: Some(pair::TIMEOUT),
             sender_window: false,
         },
-        ..Manner::default()
+        ..PairOptions::default()
     });
     let capture = Capture::start(&pair.left);
-    datagrams(&pair.left, &pair.right, pair.right.v4, 100, 1);
+    echo_udp(&pair.left, &pair.right, pair.right.v4, 100, 1);
     let frames = capture.stop();
     assert_eq!(pair.right.drops(DropReason::OutsideTimeWindow), 0);
     // Advance the group's pseudotime by the time window plus one second.
@@ -168,34 +175,34 @@ fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
         let time = plane.groups[0].pseudotime.as_mut();
         time.expect("a pseudotime").milliseconds += 61_000;
     });
-    send_again(&pair, &frames);
+    replay_first_packet(&pair, &frames);
     wait_until("the packet to be counted", || {
         pair.right.drops(DropReason::OutsideTimeWindow) == 1
     });
 }
 
 /// Replays the first captured ESP packet from the left host, bypassing its data path.
-fn send_again(pair: &pair::Pair, frames: &[capture::Frame]) {
+fn replay_first_packet(pair: &pair::Pair, frames: &[capture::Frame]) {
     let esp = frames
         .iter()
         .find_map(|frame| frame.esp())
         .expect("a packet");
-    let again: SocketAddr = (pair.right.v4, 4500).into();
-    pair.left.within(|| {
+    let target: SocketAddr = (pair.right.v4, 4500).into();
+    pair.left.in_netns(|| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
             .expect("a socket");
         socket.set_mark(pair::MARK).expect("root may mark");
-        UdpSocket::from(socket).send_to(esp, again).expect("sent");
+        UdpSocket::from(socket).send_to(esp, target).expect("sent");
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn without_keys_nothing_leaves_and_the_drops_say_why() {
-    let pair = pair(Manner::default());
+fn drops_and_counts_outbound_packets_without_sa() {
+    let pair = start_pair(PairOptions::default());
     pair.install(|plane| plane.associations.clear());
     let capture = Capture::start(&pair.left);
-    pair.left.within(|| {
+    pair.left.in_netns(|| {
         let socket = UdpSocket::bind((pair.left.v4, 0)).expect("a socket");
         socket
             .send_to(SECRET, (pair.right.v4, 9))
@@ -215,19 +222,19 @@ fn without_keys_nothing_leaves_and_the_drops_say_why() {
 #[test]
 #[ignore = "needs root"]
 fn an_unknown_spi_is_reported_once_a_second_at_most() {
-    let pair = pair(Manner::default());
+    let pair = start_pair(PairOptions::default());
     let mut events = pair
         .right
         .handle
         .unknown_spi_events()
         .expect("not taken yet");
-    pair.right.install_nothing();
-    let begun = Instant::now();
-    datagrams_unanswered(&pair);
+    pair.right.clear_data_plane();
+    let start = Instant::now();
+    send_one_way_datagrams(&pair);
     wait_until("the drops", || {
         pair.right.drops(DropReason::UnknownSpi) >= 20
     });
-    let seconds = begun.elapsed().as_secs();
+    let seconds = start.elapsed().as_secs();
     let event = events.try_recv().expect("a report");
     assert_eq!((event.spi.0, event.source), (pair::SPI_V4, pair.left.v4));
     // Further events are expected only if a busy machine took over a second to get here.
@@ -235,8 +242,8 @@ fn an_unknown_spi_is_reported_once_a_second_at_most() {
     assert!(more as u64 <= seconds, "{more} more in {seconds} s");
 }
 
-fn datagrams_unanswered(pair: &pair::Pair) {
-    pair.left.within(|| {
+fn send_one_way_datagrams(pair: &pair::Pair) {
+    pair.left.in_netns(|| {
         let socket = UdpSocket::bind((pair.left.v4, 0)).expect("a socket");
         for _ in 0..20 {
             socket
@@ -248,13 +255,13 @@ fn datagrams_unanswered(pair: &pair::Pair) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_path_that_carries_less_is_learned() {
-    let pair = pair(Manner::default());
-    for end in [&pair.left, &pair.right] {
-        pair::ip(&format!("-n {} link set eth0 mtu 1300", end.namespace));
+fn learns_smaller_path_mtu() {
+    let pair = start_pair(PairOptions::default());
+    for host in [&pair.left, &pair.right] {
+        pair::ip(&format!("-n {} link set eth0 mtu 1300", host.namespace));
     }
     for address in [pair.right.v4, pair.right.v6] {
-        tcp(&pair.left, &pair.right, address, 1 << 20);
+        transfer_tcp(&pair.left, &pair.right, address, 1 << 20);
     }
     assert!(
         pair.left.drops(DropReason::TooBig) > 0,
@@ -264,18 +271,19 @@ fn a_path_that_carries_less_is_learned() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_swap_of_the_data_plane_loses_nothing() {
-    let pair = pair(Manner::default());
+fn reinstalling_data_plane_drops_no_packets() {
+    let pair = start_pair(PairOptions::default());
     std::thread::scope(|scope| {
-        let transfer = scope.spawn(|| tcp(&pair.left, &pair.right, pair.right.v4, 64 << 20));
+        let transfer =
+            scope.spawn(|| transfer_tcp(&pair.left, &pair.right, pair.right.v4, 64 << 20));
         while !transfer.is_finished() {
             pair.install(|_| {});
             std::thread::sleep(Duration::from_millis(2));
         }
     });
-    for end in [&pair.left, &pair.right] {
+    for host in [&pair.left, &pair.right] {
         assert_eq!(
-            end.all_drops(),
+            host.all_drops(),
             [],
             "sequence counters survive a reinstall, so no packet looks replayed"
         );
@@ -285,9 +293,9 @@ fn a_swap_of_the_data_plane_loses_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn a_multicast_packet_is_encrypted_once_and_arrives() {
-    let pair = pair(Manner::default());
+    let pair = start_pair(PairOptions::default());
     let capture = Capture::start(&pair.left);
-    traffic::multicast(&pair.left, &pair.right);
+    traffic::send_multicast(&pair.left, &pair.right);
     assert_only_esp(&capture.stop(), SECRET);
     wait_until("the count", || {
         pair.left.handle.counters().totals.sent_packets == 1

@@ -21,7 +21,7 @@ use nix::sched::{CloneFlags, setns};
 use test_support::wait_until;
 
 /// Timeout for every wait in these tests.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const SPI_V4: u32 = 0x6006_0004;
 pub(crate) const SPI_V6: u32 = 0x6006_0006;
 /// Mark of sockets whose packets bypass the data path.
@@ -29,26 +29,26 @@ pub(crate) const MARK: u32 = 0x4356;
 
 /// Data path settings for both hosts.
 #[derive(Clone, Copy)]
-pub(crate) struct Manner {
+pub(crate) struct PairOptions {
     pub(crate) encapsulation: Encapsulation,
     pub(crate) anti_replay: AntiReplay,
     pub(crate) link_mtu: u16,
     pub(crate) queues: Queues,
 }
 
-impl Default for Manner {
+impl Default for PairOptions {
     fn default() -> Self {
         Self {
             encapsulation: Encapsulation::Udp,
             // Use a generous time window, because a busy machine may delay packets.
-            anti_replay: AntiReplay::time(LIMIT),
+            anti_replay: AntiReplay::with_time_window(TIMEOUT),
             link_mtu: 1500,
             queues: Queues::ONE,
         }
     }
 }
 
-pub(crate) struct End {
+pub(crate) struct TestHost {
     pub(crate) namespace: String,
     pub(crate) v4: IpAddr,
     pub(crate) v6: IpAddr,
@@ -58,17 +58,17 @@ pub(crate) struct End {
 
 /// Two connected test hosts. Their namespaces are deleted on drop.
 pub(crate) struct Pair {
-    pub(crate) left: End,
-    pub(crate) right: End,
-    pub(crate) manner: Manner,
+    pub(crate) left: TestHost,
+    pub(crate) right: TestHost,
+    pub(crate) options: PairOptions,
     started: Instant,
-    _scene: Scene,
+    _namespaces: Namespaces,
 }
 
 /// Names of the two network namespaces, which are deleted on drop.
-struct Scene(String, String);
+struct Namespaces(String, String);
 
-impl Drop for Scene {
+impl Drop for Namespaces {
     fn drop(&mut self) {
         for name in [&self.0, &self.1] {
             let _ = Command::new("ip").args(["netns", "delete", name]).status();
@@ -77,28 +77,28 @@ impl Drop for Scene {
 }
 
 /// Creates two connected hosts and installs the data plane on both.
-pub(crate) fn pair(manner: Manner) -> Pair {
+pub(crate) fn start_pair(options: PairOptions) -> Pair {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let name = |side| format!("gvd{}-{number}{side}", std::process::id());
-    let scene = Scene(name('l'), name('r'));
-    let (left, right) = (scene.0.clone(), scene.1.clone());
+    let namespaces = Namespaces(name('l'), name('r'));
+    let (left, right) = (namespaces.0.clone(), namespaces.1.clone());
     ip(&format!("netns add {left}"));
     ip(&format!("netns add {right}"));
     ip(&format!(
         "link add eth0 netns {left} type veth peer name eth0 netns {right}"
     ));
     let pair = Pair {
-        left: end(&left, 1, 2, manner),
-        right: end(&right, 2, 1, manner),
-        manner,
+        left: start_host(&left, 1, 2, options),
+        right: start_host(&right, 2, 1, options),
+        options,
         started: Instant::now(),
-        _scene: scene,
+        _namespaces: namespaces,
     };
     // The veth link gets carrier shortly after both ends are up. Packets sent before that are lost.
-    for end in [&pair.left, &pair.right] {
+    for host in [&pair.left, &pair.right] {
         wait_until("the veth link to come up", || {
-            let shown = end.command("ip link show eth0").output().expect("ip runs");
+            let shown = host.command("ip link show eth0").output().expect("ip runs");
             String::from_utf8_lossy(&shown.stdout).contains("state UP")
         });
     }
@@ -106,9 +106,9 @@ pub(crate) fn pair(manner: Manner) -> Pair {
     pair
 }
 
-fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {
+fn start_host(namespace: &str, own: u32, peer: u32, options: PairOptions) -> TestHost {
     for setting in ["all", "default", "eth0"] {
-        inside(
+        run_in_netns(
             namespace,
             &format!("sysctl -qw net.ipv4.conf.{setting}.rp_filter=0"),
         );
@@ -117,17 +117,17 @@ fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {
         "link set lo up".to_owned(),
         format!("address add 10.77.0.{own}/24 dev eth0"),
         format!("address add fd77::{own}/64 dev eth0 nodad"),
-        format!("link set eth0 mtu {} up", manner.link_mtu),
+        format!("link set eth0 mtu {} up", options.link_mtu),
     ] {
         ip(&format!("-n {namespace} {arguments}"));
     }
-    let handle = within(namespace, move || {
+    let handle = in_netns(namespace, move || {
         datapath::start(Config {
             tun_name: "getvpn0".to_owned(),
-            link_mtu: manner.link_mtu,
+            link_mtu: options.link_mtu,
             mark: MARK,
-            raw: manner.encapsulation == Encapsulation::Raw,
-            queues: manner.queues,
+            raw: options.encapsulation == Encapsulation::Raw,
+            queues: options.queues,
             ..Config::default()
         })
         .expect("the packet path starts")
@@ -143,7 +143,7 @@ fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {
     ] {
         ip(&format!("-n {namespace} {arguments}"));
     }
-    End {
+    TestHost {
         namespace: namespace.to_owned(),
         v4: Ipv4Addr::from(0x0a4d_0000 + own).into(),
         v6: Ipv6Addr::from((0xfd77 << 112) + u128::from(own)).into(),
@@ -155,15 +155,15 @@ fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {
 impl Pair {
     /// Installs the data plane on both hosts, after applying `change` to each copy.
     pub(crate) fn install(&self, change: impl Fn(&mut DataPlane)) {
-        for end in [&self.left, &self.right] {
-            let mut plane = self.plane(end.sender);
+        for host in [&self.left, &self.right] {
+            let mut plane = self.plane(host.sender);
             change(&mut plane);
-            end.handle.install(plane).expect("a valid data plane");
+            host.handle.install(plane).expect("a valid data plane");
         }
     }
 
     fn plane(&self, sender: u32) -> DataPlane {
-        let queues = u32::from(self.manner.queues.count());
+        let queues = u32::from(self.options.queues.count());
         let sender_ids: Vec<SenderId> = (sender * queues..(sender + 1) * queues)
             .map(SenderId)
             .collect();
@@ -177,12 +177,12 @@ impl Pair {
                 key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 bytes"),
                 sender_id_bits: 24,
                 sender_ids: sender_ids.clone(),
-                volume: None,
+                byte_limit: None,
                 activate_at: self.started,
                 stop_sending_at: self.started + Duration::from_secs(3600),
                 delete_at: self.started + Duration::from_secs(3600),
-                anti_replay: self.manner.anti_replay,
-                encapsulation: self.manner.encapsulation,
+                anti_replay: self.options.anti_replay,
+                encapsulation: self.options.encapsulation,
             })
         };
         let v4 = |first: [u8; 4], last: [u8; 4]| AddressRange::V4(first.into(), last.into());
@@ -205,7 +205,7 @@ impl Pair {
             groups: vec![Group {
                 group_id: 77,
                 direction: Direction::Both,
-                other_list: None,
+                transition_rules: None,
                 rules: vec![
                     rule(members, members),
                     rule(members, v4([239, 0, 0, 0], [239, 255, 255, 255])),
@@ -222,7 +222,7 @@ impl Pair {
     }
 }
 
-impl End {
+impl TestHost {
     /// Returns the number of packets that this host dropped for `reason`.
     pub(crate) fn drops(&self, reason: DropReason) -> u64 {
         self.handle
@@ -240,7 +240,7 @@ impl End {
     }
 
     /// Removes all SAs and rules from this host.
-    pub(crate) fn install_nothing(&self) {
+    pub(crate) fn clear_data_plane(&self) {
         self.handle
             .install(DataPlane::default())
             .expect("an empty data plane is valid");
@@ -256,13 +256,13 @@ impl End {
     }
 
     /// Runs `work` on a thread inside the namespace.
-    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        within(&self.namespace, work)
+    pub(crate) fn in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        in_netns(&self.namespace, work)
     }
 }
 
 /// Runs `work` on a thread inside the namespace; sockets opened there belong to it.
-fn within<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
+fn in_netns<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         scope
             .spawn(|| {
@@ -284,7 +284,7 @@ pub(crate) fn ip(line: &str) {
     assert!(status.success(), "ip {line}");
 }
 
-fn inside(namespace: &str, line: &str) {
+fn run_in_netns(namespace: &str, line: &str) {
     let mut words = line.split_whitespace();
     let program = words.next().expect("a program");
     let status = Command::new("ip")

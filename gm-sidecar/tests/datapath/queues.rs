@@ -7,20 +7,20 @@ use gm_core::esp::Encapsulation;
 use gm_core::sad::Queues;
 use test_support::wait_until;
 
-use super::pair::{LIMIT, Manner, Pair, pair};
+use super::pair::{Pair, PairOptions, TIMEOUT, start_pair};
 use super::traffic;
 
 const FLOWS: usize = 24;
 const DATAGRAMS: u32 = 200;
 
 fn four_queues(encapsulation: Encapsulation) -> Pair {
-    pair(Manner {
+    start_pair(PairOptions {
         encapsulation,
         // Disable anti-replay, so that a packet received by two queues would show up as a
         // duplicate.
         anti_replay: AntiReplay::NONE,
         queues: Queues::new(4).expect("a power of two"),
-        ..Manner::default()
+        ..PairOptions::default()
     })
 }
 
@@ -29,9 +29,9 @@ fn four_queues(encapsulation: Encapsulation) -> Pair {
 fn queues_share_the_flows_and_keep_each_in_order() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
         let pair = four_queues(encapsulation);
-        let bind = |end: &super::pair::End| {
-            let socket = end.within(|| UdpSocket::bind((end.v4, 0)).expect("a socket"));
-            socket.set_read_timeout(Some(LIMIT)).expect("a time-out");
+        let bind = |host: &super::pair::TestHost| {
+            let socket = host.in_netns(|| UdpSocket::bind((host.v4, 0)).expect("a socket"));
+            socket.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
             socket
         };
         let flows: Vec<(UdpSocket, UdpSocket)> = (0..FLOWS)
@@ -50,19 +50,19 @@ fn queues_share_the_flows_and_keep_each_in_order() {
                 assert_eq!(u32::from_be_bytes(number), expected, "in order, once");
             }
         }
-        let carried = |end: &super::pair::End| end.handle.counters().queues;
+        let queue_totals = |host: &super::pair::TestHost| host.handle.counters().queues;
         let all = FLOWS as u64 * u64::from(DATAGRAMS);
         wait_until("the counters", || {
-            let (left, right) = (carried(&pair.left), carried(&pair.right));
+            let (left, right) = (queue_totals(&pair.left), queue_totals(&pair.right));
             let sent: u64 = left.iter().map(|it| it.sent_packets).sum();
             let received: u64 = right.iter().map(|it| it.received_packets).sum();
             sent >= all && received >= all
         });
-        let sent: Vec<u64> = carried(&pair.left)
+        let sent: Vec<u64> = queue_totals(&pair.left)
             .iter()
             .map(|it| it.sent_packets)
             .collect();
-        let received = carried(&pair.right);
+        let received = queue_totals(&pair.right);
         let received: Vec<u64> = received.iter().map(|it| it.received_packets).collect();
         assert_eq!(
             sent, received,
@@ -78,17 +78,17 @@ fn queues_share_the_flows_and_keep_each_in_order() {
 
 #[test]
 #[ignore = "needs root"]
-fn multicast_and_answers_arrive_once_with_several_queues() {
+fn multicast_and_tcp_work_with_multiple_queues() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
         let pair = four_queues(encapsulation);
-        traffic::multicast(&pair.left, &pair.right);
+        traffic::send_multicast(&pair.left, &pair.right);
         wait_until("the count", || {
             pair.right.handle.counters().totals.received_packets == 1
         });
-        traffic::tcp(&pair.left, &pair.right, pair.right.v4, 8 << 20);
-        traffic::tcp(&pair.right, &pair.left, pair.left.v4, 8 << 20);
-        for end in [&pair.left, &pair.right] {
-            assert_eq!(end.all_drops(), []);
+        traffic::transfer_tcp(&pair.left, &pair.right, pair.right.v4, 8 << 20);
+        traffic::transfer_tcp(&pair.right, &pair.left, pair.left.v4, 8 << 20);
+        for host in [&pair.left, &pair.right] {
+            assert_eq!(host.all_drops(), []);
         }
     }
 }

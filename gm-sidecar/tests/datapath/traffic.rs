@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::pair::{End, LIMIT};
+use super::pair::{TIMEOUT, TestHost};
 
 /// Marker in every payload that must never be visible on the wire.
 pub(crate) const SECRET: &[u8] = b"the quick brown fox is confidential";
@@ -21,17 +21,17 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 /// Sends three pings with a payload of the given size and asserts that `ping` succeeds.
-pub(crate) fn ping(from: &End, to: IpAddr, octets: usize) {
-    ping_with(from, to, &format!("-s {octets}"));
+pub(crate) fn ping(from: &TestHost, to: IpAddr, bytes: usize) {
+    ping_with(from, to, &format!("-s {bytes}"));
 }
 
 /// Sends three pings with traffic class `class` and asserts that `ping` succeeds. The kernel copies
 /// the received class into its replies.
-pub(crate) fn ping_with_class(from: &End, to: IpAddr, class: u8) {
+pub(crate) fn ping_with_class(from: &TestHost, to: IpAddr, class: u8) {
     ping_with(from, to, &format!("-Q {class:#04x}"));
 }
 
-fn ping_with(from: &End, to: IpAddr, option: &str) {
+fn ping_with(from: &TestHost, to: IpAddr, option: &str) {
     let status = from
         .command(&format!("ping -q -c 3 -i 0.1 -W 5 {option} {to}"))
         .stdout(Stdio::null())
@@ -41,32 +41,32 @@ fn ping_with(from: &End, to: IpAddr, option: &str) {
 }
 
 /// Sends the given number of bytes over TCP and asserts that they arrive intact.
-pub(crate) fn tcp(from: &End, to: &End, address: IpAddr, octets: usize) {
-    let listener = to.within(|| TcpListener::bind((address, 0)).expect("a listener"));
+pub(crate) fn transfer_tcp(from: &TestHost, to: &TestHost, address: IpAddr, bytes: usize) {
+    let listener = to.in_netns(|| TcpListener::bind((address, 0)).expect("a listener"));
     let target = listener.local_addr().expect("bound");
     // The read timeout also applies to `accept`, so the test cannot hang if the client never
     // connects.
     socket2::SockRef::from(&listener)
-        .set_read_timeout(Some(LIMIT))
+        .set_read_timeout(Some(TIMEOUT))
         .expect("a time-out");
     std::thread::scope(|scope| {
         let received = scope.spawn(|| {
             let (mut stream, _) = listener.accept().expect("a connection");
-            stream.set_read_timeout(Some(LIMIT)).expect("a time-out");
+            stream.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
             let mut received = Vec::new();
             stream
                 .read_to_end(&mut received)
                 .expect("read before the timeout");
             received
         });
-        let mut stream = from.within(|| connect(target));
-        stream.set_write_timeout(Some(LIMIT)).expect("a time-out");
+        let mut stream = from.in_netns(|| connect(target));
+        stream.set_write_timeout(Some(TIMEOUT)).expect("a time-out");
         stream
-            .write_all(&pattern(octets))
+            .write_all(&pattern(bytes))
             .expect("write before the timeout");
         drop(stream);
         assert!(
-            received.join().expect("no panic") == pattern(octets),
+            received.join().expect("no panic") == pattern(bytes),
             "received data differs from sent data"
         );
     });
@@ -77,9 +77,9 @@ pub(crate) fn tcp(from: &End, to: &End, address: IpAddr, octets: usize) {
 fn connect(target: SocketAddr) -> TcpStream {
     let start = Instant::now();
     loop {
-        match TcpStream::connect_timeout(&target, LIMIT) {
+        match TcpStream::connect_timeout(&target, TIMEOUT) {
             Err(error)
-                if error.kind() == ErrorKind::NetworkUnreachable && start.elapsed() < LIMIT =>
+                if error.kind() == ErrorKind::NetworkUnreachable && start.elapsed() < TIMEOUT =>
             {
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -89,8 +89,14 @@ fn connect(target: SocketAddr) -> TcpStream {
 }
 
 /// Sends `count` UDP datagrams, waiting for each to be echoed before sending the next.
-pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, count: usize) {
-    let server = to.within(|| UdpSocket::bind((address, 0)).expect("a socket"));
+pub(crate) fn echo_udp(
+    from: &TestHost,
+    to: &TestHost,
+    address: IpAddr,
+    bytes: usize,
+    count: usize,
+) {
+    let server = to.in_netns(|| UdpSocket::bind((address, 0)).expect("a socket"));
     let target = server.local_addr().expect("bound");
     let any: SocketAddr = if address.is_ipv4() {
         "0.0.0.0:0"
@@ -99,13 +105,13 @@ pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, co
     }
     .parse()
     .expect("an address");
-    let client = from.within(|| UdpSocket::bind(any).expect("a socket"));
+    let client = from.in_netns(|| UdpSocket::bind(any).expect("a socket"));
     for socket in [&server, &client] {
-        socket.set_read_timeout(Some(LIMIT)).expect("a time-out");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
     }
     client.connect(target).expect("connected");
-    let sent = pattern(octets);
-    let mut buffer = vec![0; octets + 1];
+    let sent = pattern(bytes);
+    let mut buffer = vec![0; bytes + 1];
     for _ in 0..count {
         client.send(&sent).expect("send");
         let (length, source) = server.recv_from(&mut buffer).expect("in time");
@@ -124,9 +130,9 @@ pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, co
 
 /// Sends one multicast datagram and asserts that it reaches `to`, which joins the group on both
 /// `eth0` and the TUN device.
-pub(crate) fn multicast(from: &End, to: &End) {
+pub(crate) fn send_multicast(from: &TestHost, to: &TestHost) {
     let group = Ipv4Addr::new(239, 7, 7, 7);
-    let receiver = to.within(|| {
+    let receiver = to.in_netns(|| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
             .expect("a socket");
         let address: SocketAddr = (Ipv4Addr::UNSPECIFIED, 7007).into();
@@ -138,8 +144,10 @@ pub(crate) fn multicast(from: &End, to: &End) {
         }
         UdpSocket::from(socket)
     });
-    receiver.set_read_timeout(Some(LIMIT)).expect("a time-out");
-    from.within(|| {
+    receiver
+        .set_read_timeout(Some(TIMEOUT))
+        .expect("a time-out");
+    from.in_netns(|| {
         // Bind to the wildcard address. With a specific address, multicast would leave through that
         // address's interface regardless of the routes.
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");

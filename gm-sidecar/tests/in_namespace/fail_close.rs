@@ -4,13 +4,13 @@
 use test_support::wait_until;
 
 use super::namespace::{Member, Namespace};
-use super::{CONFIG, drop_rules, scene, scene_with};
+use super::{CONFIG, has_firewall_table, set_up, set_up_with_config};
 
 /// Runs the member, asserts that it fails to start, and returns its stderr.
-fn start_in_vain(namespace: &Namespace, member: &Member) -> String {
-    let refused = member.run(namespace, "run");
-    assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-    String::from_utf8_lossy(&refused.stderr).into_owned()
+fn start_expecting_failure(namespace: &Namespace, member: &Member) -> String {
+    let failed = member.run(namespace, "run");
+    assert_eq!(failed.status.code(), Some(2), "{failed:?}");
+    String::from_utf8_lossy(&failed.stderr).into_owned()
 }
 
 fn rules(namespace: &Namespace, member: &Member) -> String {
@@ -19,19 +19,19 @@ fn rules(namespace: &Namespace, member: &Member) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_mistake_in_the_file_takes_no_drop_rules_away() {
-    let (namespace, member) = scene("gvt-mistake");
+fn invalid_config_keeps_existing_firewall_rules() {
+    let (namespace, member) = set_up("gvt-mistake");
     start_and_kill(&namespace, &member);
     let before = rules(&namespace, &member);
     assert!(before.contains("eth0"), "{before}");
-    for (right, wrong, complaint) in [
+    for (right, wrong, expected_error) in [
         ("[eth0]", "[eth9]", "there is no interface `eth9`"),
         ("[eth0]", "[eth0", "member.yaml"),
         ("groupID: 7", "groupId: 7", "groupId"),
     ] {
         member.edit(right, wrong);
-        let text = start_in_vain(&namespace, &member);
-        assert!(text.contains(complaint), "{text}");
+        let text = start_expecting_failure(&namespace, &member);
+        assert!(text.contains(expected_error), "{text}");
         assert!(!member.run(&namespace, "check").status.success());
         assert!(rules(&namespace, &member).contains("closed_outbound\" drop"));
         assert!(!namespace.reaches_neighbour(), "{wrong}");
@@ -41,17 +41,17 @@ fn a_mistake_in_the_file_takes_no_drop_rules_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_first_start_in_vain_closes_what_it_cannot_name() {
+fn failed_first_start_installs_fallback_rules() {
     for (name, right, wrong) in [
         ("gvt-first-name", "[eth0]", "[eth9]"),
         ("gvt-first-yaml", "[eth0]", "[eth0"),
         ("gvt-first-field", "groupID: 7", "groupId: 7"),
     ] {
-        let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
+        let (namespace, member) = set_up_with_config(name, &CONFIG.replace(right, wrong));
         wait_until("the neighbour to be reachable", || {
             namespace.reaches_neighbour()
         });
-        start_in_vain(&namespace, &member);
+        start_expecting_failure(&namespace, &member);
         assert!(!namespace.reaches_neighbour(), "{wrong}");
         let rules = rules(&namespace, &member);
         assert!(
@@ -69,19 +69,19 @@ fn a_first_start_in_vain_closes_what_it_cannot_name() {
 
 #[test]
 #[ignore = "needs root"]
-fn whoever_types_a_first_start_in_vain_is_not_cut_off() {
+fn failed_first_start_on_terminal_installs_no_rules() {
     for (name, right, wrong) in [
         ("gvt-typed-name", "[eth0]", "[eth9]"),
         ("gvt-typed-field", "groupID: 7", "groupId: 7"),
         ("gvt-typed-key", "psk.key", "none.key"),
     ] {
-        let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
+        let (namespace, member) = set_up_with_config(name, &CONFIG.replace(right, wrong));
         wait_until("the neighbour to be reachable", || {
             namespace.reaches_neighbour()
         });
-        let refused = member.run_at_terminal(&namespace, "run");
-        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-        let text = String::from_utf8_lossy(&refused.stderr);
+        let failed = member.run_at_terminal(&namespace, "run");
+        assert_eq!(failed.status.code(), Some(2), "{failed:?}");
+        let text = String::from_utf8_lossy(&failed.stderr);
         assert!(text.contains("Nothing was changed on this host"), "{text}");
         assert!(namespace.reaches_neighbour(), "{wrong}");
         assert_eq!(rules(&namespace, &member), "");
@@ -90,20 +90,20 @@ fn whoever_types_a_first_start_in_vain_is_not_cut_off() {
 
 #[test]
 #[ignore = "needs root"]
-fn who_is_open_before_registration_takes_rules_away_only_once_it_runs() {
-    let (namespace, member) = scene("gvt-open");
+fn fail_open_member_keeps_old_rules_until_it_runs() {
+    let (namespace, member) = set_up("gvt-open");
     start_and_kill(&namespace, &member);
     let list =
         "allowClear:\n- { name: neighbour-discovery-test, protocol: UDP, destinationPorts: [9] }";
     member.edit(list, "failureMode: FailOpen");
     member.edit("psk.key", "none.key");
-    let text = start_in_vain(&namespace, &member);
+    let text = start_expecting_failure(&namespace, &member);
     assert!(text.contains("none.key"), "{text}");
     assert!(!namespace.reaches_neighbour());
     member.edit("none.key", "psk.key");
     let _process = member.start(&namespace);
     wait_until("the member to be open", || namespace.reaches_neighbour());
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
 }
 
 fn start_and_kill(namespace: &Namespace, member: &Member) {
@@ -115,8 +115,8 @@ fn start_and_kill(namespace: &Namespace, member: &Member) {
 
 #[test]
 #[ignore = "needs root"]
-fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
-    let (namespace, member) = scene("gvt-flush");
+fn restores_flushed_rules_before_next_periodic_check() {
+    let (namespace, member) = set_up("gvt-flush");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
@@ -134,26 +134,26 @@ fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_runs_is_not_cleaned_away() {
-    let (namespace, member) = scene("gvt-cleanup");
+fn cleanup_fails_while_member_is_running() {
+    let (namespace, member) = set_up("gvt-cleanup");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    let refused = member.run(&namespace, "cleanup");
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-    let named = format!(
+    let failed = member.run(&namespace, "cleanup");
+    assert_eq!(failed.status.code(), Some(1), "{failed:?}");
+    let text = String::from_utf8_lossy(&failed.stderr).into_owned();
+    let expected = format!(
         "process {} is listening on {}",
         process.id(),
         member.socket().display()
     );
     assert!(
-        text.contains(&named) && text.contains("Stop the member first"),
+        text.contains(&expected) && text.contains("Stop the member first"),
         "{text}"
     );
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
     assert!(member.status(&namespace).contains("not ready"));
     process.kill().expect("kill -9");
     process.wait().expect("wait for exit");
     assert!(member.run(&namespace, "cleanup").status.success());
-    assert!(!drop_rules(&namespace, &member));
+    assert!(!has_firewall_table(&namespace, &member));
 }

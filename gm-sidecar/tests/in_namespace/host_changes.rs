@@ -5,12 +5,12 @@ use std::os::unix::fs::PermissionsExt;
 
 use test_support::wait_until;
 
-use super::{drop_rules, scene};
+use super::{has_firewall_table, set_up};
 
 #[test]
 #[ignore = "needs root"]
-fn what_others_change_in_the_network_is_set_right() {
-    let (namespace, member) = scene("gvt-news");
+fn repairs_external_routing_and_sysctl_changes() {
+    let (namespace, member) = set_up("gvt-news");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
@@ -35,28 +35,28 @@ fn what_others_change_in_the_network_is_set_right() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
-    let (namespace, member) = scene("gvt-device");
+fn exits_and_fails_closed_when_tun_device_is_deleted() {
+    let (namespace, member) = set_up("gvt-device");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
     assert!(namespace.succeeds(&["ip", "link", "delete", "getvpn0"]));
     // The member exits with an error so that its supervisor restarts it.
     assert_eq!(process.wait().expect("wait for exit").code(), Some(1));
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_first_start_without_the_program_for_drop_rules_closes_by_routes() {
-    let (namespace, member) = scene("gvt-no-nft");
+fn first_start_without_nft_fails_closed_with_routes() {
+    let (namespace, member) = set_up("gvt-no-nft");
     wait_until("the neighbour to be reachable", || {
         namespace.reaches_neighbour()
     });
-    let refused = member.run_without_nft(&namespace);
-    assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-    assert!(!drop_rules(&namespace, &member));
+    let failed = member.run_without_nft(&namespace);
+    assert_eq!(failed.status.code(), Some(2), "{failed:?}");
+    assert!(!has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
     assert!(member.run(&namespace, "cleanup").status.success());
     assert!(namespace.reaches_neighbour());
@@ -64,28 +64,28 @@ fn a_first_start_without_the_program_for_drop_rules_closes_by_routes() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_idle_member_starts_no_program() {
-    let (namespace, member) = scene("gvt-idle");
-    let folder = tempfile::tempdir().expect("temporary directory");
-    let (program, calls) = (folder.path().join("nft"), folder.path().join("calls"));
+fn idle_member_does_not_run_nft() {
+    let (namespace, member) = set_up("gvt-idle");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let (program, calls) = (directory.path().join("nft"), directory.path().join("calls"));
     let script = format!(
         "#!/bin/sh\necho >> {}\nexec /usr/sbin/nft \"$@\"\n",
         calls.display()
     );
     std::fs::write(&program, script).expect("temporary file");
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("our file");
-    let others = std::env::var("PATH").expect("a search path");
-    let paths = format!("{}:{others}", folder.path().display());
-    let _process = member.start_with(&namespace, &[("PATH", &paths)]);
+    let system_path = std::env::var("PATH").expect("a search path");
+    let paths = format!("{}:{system_path}", directory.path().display());
+    let _process = member.start_with_env(&namespace, &[("PATH", &paths)]);
     wait_until("the member to listen", || member.socket().exists());
-    let runs_for = || -> u64 {
-        let shown = member.report(&namespace);
-        shown["uptimeSeconds"].as_u64().expect("a number")
+    let uptime = || -> u64 {
+        let report = member.report(&namespace);
+        report["uptimeSeconds"].as_u64().expect("a number")
     };
-    let called = || std::fs::read(&calls).map_or(0, |calls| calls.len());
-    wait_until("the first full check", || runs_for() >= 2);
-    let (begin, before) = (runs_for(), called());
+    let call_count = || std::fs::read(&calls).map_or(0, |calls| calls.len());
+    wait_until("the first full check", || uptime() >= 2);
+    let (begin, before) = (uptime(), call_count());
     assert!(before > 0);
-    wait_until("two periodic checks", || runs_for() >= begin + 11);
-    assert_eq!(called(), before);
+    wait_until("two periodic checks", || uptime() >= begin + 11);
+    assert_eq!(call_count(), before);
 }

@@ -3,12 +3,12 @@
 use test_support::wait_until;
 
 use super::namespace::Member;
-use super::{CONFIG, scene};
+use super::{CONFIG, set_up};
 
 #[test]
 #[ignore = "needs root"]
-fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_address() {
-    let (namespace, _) = scene("gvt-local");
+fn registers_from_local_interface_once_it_has_an_address() {
+    let (namespace, _) = set_up("gvt-local");
     let inside = |words: &str| {
         let words: Vec<&str> = words.split(' ').collect();
         assert!(namespace.succeeds(&words), "{words:?}");
@@ -16,7 +16,7 @@ fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_addre
     inside("ip link add wan0 type veth peer name wan1");
     inside("ip link set wan0 up");
     let back = ["ip", "route", "add", "10.98.0.1/32", "via", "10.99.0.2"];
-    let added = namespace.at_neighbour(&back).status();
+    let added = namespace.neighbour_command(&back).status();
     assert!(added.expect("ip").success());
     let config = CONFIG.replace(
         "interfaces: [eth0]",
@@ -31,5 +31,5 @@ fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_addre
     inside("ip address add 10.98.0.1/32 dev wan0");
     // The route to the key server uses `eth0`, so the kernel would otherwise select that
     // interface's address.
-    assert_eq!(namespace.neighbour_hears().to_string(), "10.98.0.1");
+    assert_eq!(namespace.receive_at_neighbour().to_string(), "10.98.0.1");
 }

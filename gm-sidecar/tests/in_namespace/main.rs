@@ -30,37 +30,37 @@ groups:
 "#;
 
 /// Creates a member's files and a namespace with a neighbour that responds to pings.
-fn scene(name: &str) -> (Namespace, Member) {
-    scene_with(name, CONFIG)
+fn set_up(name: &str) -> (Namespace, Member) {
+    set_up_with_config(name, CONFIG)
 }
 
-fn scene_with(name: &str, config: &str) -> (Namespace, Member) {
+fn set_up_with_config(name: &str, config: &str) -> (Namespace, Member) {
     let namespace = Namespace::new(name);
     let member = Member::new(name, config);
     (namespace, member)
 }
 
-fn drop_rules(namespace: &Namespace, member: &Member) -> bool {
+fn has_firewall_table(namespace: &Namespace, member: &Member) -> bool {
     namespace.succeeds(&["nft", "list", "table", "inet", &member.table()])
 }
 
 #[test]
 #[ignore = "needs root"]
-fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
-    let (namespace, member) = scene("gvt-survive");
+fn firewall_is_active_from_start_and_survives_kill() {
+    let (namespace, member) = set_up("gvt-survive");
     // The first packet may be lost while the veth link comes up.
     wait_until("the neighbour to be reachable", || {
         namespace.reaches_neighbour()
     });
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour(), "fail closed");
 
     process.kill().expect("kill -9");
     process.wait().expect("wait for exit");
     assert!(
-        drop_rules(&namespace, &member),
+        has_firewall_table(&namespace, &member),
         "the rules outlive the process"
     );
     assert!(!namespace.reaches_neighbour());
@@ -70,7 +70,7 @@ fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
     let cleaned = member.run(&namespace, "cleanup");
     assert_eq!(cleaned.status.code(), Some(0), "{cleaned:?}");
     assert!(!namespace.succeeds(&["nft", "list", "table", "inet", &services]));
-    assert!(!drop_rules(&namespace, &member));
+    assert!(!has_firewall_table(&namespace, &member));
     wait_until("a ping reply", || namespace.reaches_neighbour());
     assert!(!namespace.output(&["ip", "rule"]).contains("proto 179"));
     assert!(!namespace.succeeds(&["ip", "link", "show", "getvpn0"]));
@@ -79,8 +79,8 @@ fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_hands_over_no_more_of_a_flow_than_fits_one_train() {
-    let (namespace, member) = scene("gvt-bursts");
+fn limits_tun_gso_size_to_one_batch() {
+    let (namespace, member) = set_up("gvt-bursts");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     wait_until("the GSO size limit to be set", || {
@@ -94,14 +94,14 @@ fn the_kernel_hands_over_no_more_of_a_flow_than_fits_one_train() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
-    let (namespace, member) = scene("gvt-orderly");
+fn clean_shutdown_keeps_fail_close_and_removes_device_and_socket() {
+    let (namespace, member) = set_up("gvt-orderly");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.terminate(&process);
     let status = process.wait().expect("wait for exit");
     assert_eq!(status.code(), Some(0));
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
     assert!(!namespace.succeeds(&["ip", "link", "show", "getvpn0"]));
     assert!(!member.socket().exists());
@@ -115,12 +115,14 @@ fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
 
 #[test]
 #[ignore = "needs root"]
-fn removed_drop_rules_are_put_back() {
-    let (namespace, member) = scene("gvt-restore");
+fn restores_removed_firewall_rules() {
+    let (namespace, member) = set_up("gvt-restore");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     assert!(namespace.succeeds(&["nft", "delete", "table", "inet", &member.table()]));
-    wait_until("the rules to come back", || drop_rules(&namespace, &member));
+    wait_until("the rules to come back", || {
+        has_firewall_table(&namespace, &member)
+    });
     // A flushed table must be restored just like a deleted table.
     assert!(namespace.succeeds(&["nft", "flush", "table", "inet", &member.table()]));
     wait_until("the emptied rules to come back", || {
@@ -134,8 +136,8 @@ fn removed_drop_rules_are_put_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn removed_routing_rules_are_put_back() {
-    let (namespace, member) = scene("gvt-rules");
+fn restores_removed_routing_rules() {
+    let (namespace, member) = set_up("gvt-rules");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     // Wait for a status response, which the member sends only after installing its rules.
@@ -153,21 +155,21 @@ fn removed_routing_rules_are_put_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_start_that_fails_says_why_and_leaves_the_drop_rules() {
-    let (namespace, member) = scene("gvt-refused");
+fn failed_start_reports_cause_and_keeps_firewall() {
+    let (namespace, member) = set_up("gvt-refused");
     member.remove_key();
-    let refused = member.run(&namespace, "run");
-    assert_eq!(refused.status.code(), Some(2));
-    let text = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let failed = member.run(&namespace, "run");
+    assert_eq!(failed.status.code(), Some(2));
+    let text = String::from_utf8_lossy(&failed.stderr).into_owned();
     assert!(text.contains("psk.key: cannot be read"), "{text}");
-    assert!(drop_rules(&namespace, &member));
+    assert!(has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_is_not_ready_says_what_is_missing() {
-    let (namespace, member) = scene("gvt-status");
+fn status_shows_why_member_is_not_ready() {
+    let (namespace, member) = set_up("gvt-status");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     let text = member.status(&namespace);
@@ -180,35 +182,38 @@ fn a_member_that_is_not_ready_says_what_is_missing() {
 // GET VPN row 100
 #[test]
 #[ignore = "needs root"]
-fn an_interface_that_carries_no_multicast_is_named_before_there_are_keys() {
-    let (namespace, member) = scene("gvt-multicast");
-    let multicast = |switch: &str| {
-        assert!(namespace.succeeds(&["ip", "link", "set", "eth0", "multicast", switch]));
+fn reports_interface_without_multicast_before_registration() {
+    let (namespace, member) = set_up("gvt-multicast");
+    let multicast = |state: &str| {
+        assert!(namespace.succeeds(&["ip", "link", "set", "eth0", "multicast", state]));
     };
-    let named = || {
+    let is_reported = || {
         let text = member.status(&namespace);
         text.contains("no multicast    eth0")
     };
     multicast("off");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    assert!(named(), "the interface is reported from the start");
+    assert!(is_reported(), "the interface is reported from the start");
     multicast("on");
-    wait_until("the interface to support multicast", || !named());
+    wait_until("the interface to support multicast", || !is_reported());
 }
 
 // GET VPN row 171
 #[test]
 #[ignore = "needs root"]
-fn what_another_tunnel_sends_is_dropped_before_registration_and_the_check_names_the_tunnel() {
-    let (namespace, member) = scene("gvt-others");
+fn check_lists_other_tunnel_and_fail_close_drops_its_traffic() {
+    let (namespace, member) = set_up("gvt-others");
     let check = || {
         let checked = member.run(&namespace, "check");
         assert!(checked.status.success(), "{checked:?}");
         String::from_utf8_lossy(&checked.stdout).into_owned()
     };
     assert!(!check().contains("other tunnels"));
-    assert_eq!(member.run_unheard(&namespace, "check").code(), Some(0));
+    assert_eq!(
+        member.run_with_closed_stdout(&namespace, "check").code(),
+        Some(0)
+    );
     assert!(namespace.succeeds(&["ip", "tuntap", "add", "dev", "vpn0", "mode", "tun"]));
     let text = check();
     assert!(
@@ -237,8 +242,8 @@ fn what_another_tunnel_sends_is_dropped_before_registration_and_the_check_names_
 // GET VPN row 168
 #[test]
 #[ignore = "needs root"]
-fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_be_clear() {
-    let (namespace, _) = scene("gvt-order");
+fn bypass_is_evaluated_before_allow_clear() {
+    let (namespace, _) = set_up("gvt-order");
     let own = "  bypass: [ { name: own, protocol: UDP, destinationPorts: [10] } ]";
     let config = CONFIG.replace("destinationPorts: [9]", "destinationPorts: [\"9-10\"]");
     let member = Member::new("gvt-order", &format!("{config}{own}\n"));
@@ -269,4 +274,4 @@ fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_b
 }
 
 /// Timeout for every wait in these tests.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_support::wait_until;
 
-use super::LIMIT;
+use super::TIMEOUT;
 
 /// The member's network namespace, connected to a neighbour's namespace by a veth pair.
 pub(crate) struct Namespace {
@@ -30,10 +30,10 @@ impl Namespace {
         let (own, other) = (namespace.name.as_str(), namespace.neighbour.as_str());
         ip(&["netns", "add", own]);
         ip(&["netns", "add", other]);
-        let cable = [
+        let veth = [
             "link", "add", "eth0", "netns", own, "type", "veth", "peer", "name", "eth0",
         ];
-        ip(&[&cable[..], &["netns", other]].concat());
+        ip(&[&veth[..], &["netns", other]].concat());
         for (namespace, address) in [(own, "10.99.0.2/24"), (other, "10.99.0.1/24")] {
             ip(&["-n", namespace, "address", "add", address, "dev", "eth0"]);
             ip(&["-n", namespace, "link", "set", "eth0", "up"]);
@@ -48,19 +48,19 @@ impl Namespace {
         command
     }
 
-    pub(crate) fn output(&self, words: &[&str]) -> String {
+    pub(crate) fn output(&self, arguments: &[&str]) -> String {
         let output = self
-            .command(words[0])
-            .args(&words[1..])
+            .command(arguments[0])
+            .args(&arguments[1..])
             .output()
             .expect("ip");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    pub(crate) fn succeeds(&self, words: &[&str]) -> bool {
+    pub(crate) fn succeeds(&self, arguments: &[&str]) -> bool {
         let output = self
-            .command(words[0])
-            .args(&words[1..])
+            .command(arguments[0])
+            .args(&arguments[1..])
             .output()
             .expect("ip");
         output.status.success()
@@ -68,7 +68,7 @@ impl Namespace {
 
     /// Binds a TCP listener on the namespace's loopback interface.
     pub(crate) fn listen_on_loopback(&self) -> TcpListener {
-        self.inside(|| TcpListener::bind("127.0.0.1:0").expect("a port"))
+        self.run_inside(|| TcpListener::bind("127.0.0.1:0").expect("a port"))
     }
 
     /// Returns whether the neighbour responds to a ping within a second.
@@ -77,19 +77,21 @@ impl Namespace {
     }
 
     /// Builds a command that runs in the neighbour's namespace.
-    pub(crate) fn at_neighbour(&self, words: &[&str]) -> Command {
+    pub(crate) fn neighbour_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.neighbour]).args(words);
+        command
+            .args(["netns", "exec", &self.neighbour])
+            .args(arguments);
         command
     }
 
     /// Runs `work` on a thread in the member's namespace.
-    pub(crate) fn inside<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
-        on_thread_in(&self.name, act)
+    pub(crate) fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        on_thread_in(&self.name, work)
     }
 
     /// Sends a datagram from the neighbour's address `source` to port 848 of the multicast `group`.
-    pub(crate) fn neighbour_sends(&self, source: IpAddr, group: IpAddr) {
+    pub(crate) fn send_from_neighbour(&self, source: IpAddr, group: IpAddr) {
         on_thread_in(&self.neighbour, || {
             let socket = UdpSocket::bind((source, 0)).expect("a socket");
             socket.send_to(b"rekey", (group, 848)).expect("sent");
@@ -97,10 +99,10 @@ impl Namespace {
     }
 
     /// Waits for a datagram on the neighbour's port 848 and returns its source address.
-    pub(crate) fn neighbour_hears(&self) -> IpAddr {
+    pub(crate) fn receive_at_neighbour(&self) -> IpAddr {
         on_thread_in(&self.neighbour, || {
             let socket = UdpSocket::bind("10.99.0.1:848").expect("a socket");
-            socket.set_read_timeout(Some(LIMIT)).expect("a limit");
+            socket.set_read_timeout(Some(TIMEOUT)).expect("a limit");
             let (_, source) = socket.recv_from(&mut [0]).expect("a datagram");
             source.ip()
         })
@@ -113,7 +115,7 @@ impl Namespace {
         let mut command = self.command("nft");
         command.args(["monitor", "trace"]).stdout(output);
         Trace {
-            _monitor: Running(command.spawn().expect("nft")),
+            _monitor: ChildGuard(command.spawn().expect("nft")),
             file,
         }
     }
@@ -135,12 +137,12 @@ impl Drop for Namespace {
 }
 
 /// Runs `work` on a new thread in `namespace`. The calling thread's namespace does not change.
-fn on_thread_in<T: Send>(namespace: &str, act: impl FnOnce() -> T + Send) -> T {
+fn on_thread_in<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
     let inside = File::open(format!("/run/netns/{namespace}")).expect("a namespace");
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             setns(inside, CloneFlags::CLONE_NEWNET).expect("root");
-            act()
+            work()
         });
         thread.join().expect("no panic")
     })
@@ -148,7 +150,7 @@ fn on_thread_in<T: Send>(namespace: &str, act: impl FnOnce() -> T + Send) -> T {
 
 /// A running `nft monitor trace` and its output file.
 pub(crate) struct Trace {
-    _monitor: Running,
+    _monitor: ChildGuard,
     file: tempfile::NamedTempFile,
 }
 
@@ -159,14 +161,14 @@ impl Trace {
         let text = std::fs::read_to_string(self.file.path()).expect("temporary file");
         // Ignore the last line, which may be incomplete.
         let (text, _) = text.rsplit_once('\n')?;
-        let (sent, of_chain) = (format!("udp dport {port} "), format!(" {chain} rule "));
+        let (sent, chain_marker) = (format!("udp dport {port} "), format!(" {chain} rule "));
         let mut packets = text.lines().filter(|line| line.contains(&sent));
         // A packet's trace may be incomplete, so try each matching packet.
         packets.find_map(|packet| {
             let id = packet.split_whitespace().nth(2)?;
-            let of_packet = format!("trace id {id} ");
-            let mut rules = text.lines().filter(|line| line.starts_with(&of_packet));
-            let rule = rules.find(|line| line.contains(&of_chain))?;
+            let trace_prefix = format!("trace id {id} ");
+            let mut rules = text.lines().filter(|line| line.starts_with(&trace_prefix));
+            let rule = rules.find(|line| line.contains(&chain_marker))?;
             Some(rule.trim_end().to_owned())
         })
     }
@@ -175,15 +177,15 @@ impl Trace {
 /// A member's configuration and key files, in a temporary directory.
 pub(crate) struct Member {
     name: String,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Member {
     pub(crate) fn new(name: &str, config: &str) -> Self {
-        let folder = tempfile::tempdir().expect("temporary directory");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let member = Self {
             name: name.to_owned(),
-            folder,
+            directory,
         };
         let socket = member.socket().display().to_string();
         let config = config.replace("NAME", name).replace("SOCKET", &socket);
@@ -213,16 +215,20 @@ impl Member {
     }
 
     /// Starts the member in `namespace`.
-    pub(crate) fn start(&self, namespace: &Namespace) -> Running {
-        self.start_with(namespace, &[])
+    pub(crate) fn start(&self, namespace: &Namespace) -> ChildGuard {
+        self.start_with_env(namespace, &[])
     }
 
     /// Starts the member with additional environment variables.
-    pub(crate) fn start_with(&self, namespace: &Namespace, variables: &[(&str, &str)]) -> Running {
+    pub(crate) fn start_with_env(
+        &self,
+        namespace: &Namespace,
+        variables: &[(&str, &str)],
+    ) -> ChildGuard {
         let mut command = self.command(namespace, "run");
         command.envs(variables.iter().copied());
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        Running(command.spawn().expect("the program"))
+        ChildGuard(command.spawn().expect("the program"))
     }
 
     /// Runs a `gm-sidecar` subcommand to completion.
@@ -241,7 +247,11 @@ impl Member {
 
     /// Runs a subcommand with a closed pipe as stdout, as after `| head`, and returns its exit
     /// status.
-    pub(crate) fn run_unheard(&self, namespace: &Namespace, command: &str) -> ExitStatus {
+    pub(crate) fn run_with_closed_stdout(
+        &self,
+        namespace: &Namespace,
+        command: &str,
+    ) -> ExitStatus {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let mut program = self.command(namespace, command);
@@ -258,25 +268,25 @@ impl Member {
 
     /// Returns the output of `gm-sidecar status`, retrying while the member starts.
     pub(crate) fn status(&self, namespace: &Namespace) -> String {
-        let mut said = String::new();
+        let mut stdout = String::new();
         wait_until("the member's status", || {
-            let shown = self.run(namespace, "status");
-            said = String::from_utf8_lossy(&shown.stdout).into_owned();
-            shown.status.success()
+            let output = self.run(namespace, "status");
+            stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+            output.status.success()
         });
-        said
+        stdout
     }
 
     /// Returns the member's status as JSON, retrying while the member starts.
     pub(crate) fn report(&self, namespace: &Namespace) -> serde_json::Value {
         let mut report = serde_json::Value::Null;
         wait_until("the member's status", || {
-            let shown = self
+            let output = self
                 .command(namespace, "status")
                 .args(["-o", "json"])
                 .output();
             report =
-                serde_json::from_slice(&shown.expect("the program").stdout).unwrap_or_default();
+                serde_json::from_slice(&output.expect("the program").stdout).unwrap_or_default();
             report.is_object()
         });
         report
@@ -298,20 +308,20 @@ impl Member {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 }
 
 /// A child process that is killed on drop, even if the test panics.
-pub(crate) struct Running(Child);
+pub(crate) struct ChildGuard(Child);
 
-impl Running {
+impl ChildGuard {
     pub(crate) fn new(child: Child) -> Self {
         Self(child)
     }
 }
 
-impl std::ops::Deref for Running {
+impl std::ops::Deref for ChildGuard {
     type Target = Child;
 
     fn deref(&self) -> &Child {
@@ -319,13 +329,13 @@ impl std::ops::Deref for Running {
     }
 }
 
-impl std::ops::DerefMut for Running {
+impl std::ops::DerefMut for ChildGuard {
     fn deref_mut(&mut self) -> &mut Child {
         &mut self.0
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // Ignore errors, because the process may already have exited.
         let _ = self.0.kill();

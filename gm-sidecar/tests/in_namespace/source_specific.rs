@@ -8,14 +8,14 @@ use std::process::{Command, Stdio};
 use gm_sidecar::ike::{IkeSockets, RekeyGroup};
 use test_support::wait_until;
 
-use super::namespace::{Namespace, Running};
-use super::{LIMIT, scene};
+use super::namespace::{ChildGuard, Namespace};
+use super::{TIMEOUT, set_up};
 
 /// Test case: multicast group, key server address, another sender's address, and the tshark fields
 /// for a membership report's record type, group and sources.
-type Family = (&'static str, &'static str, &'static str, [&'static str; 3]);
+type FamilyCase = (&'static str, &'static str, &'static str, [&'static str; 3]);
 
-const FAMILIES: [Family; 2] = [
+const FAMILIES: [FamilyCase; 2] = [
     (
         "239.192.0.1",
         "10.99.0.1",
@@ -44,26 +44,26 @@ fn address(text: &str) -> IpAddr {
 // GET VPN rows 18, 98
 #[test]
 #[ignore = "needs root and tshark"]
-fn a_member_asks_for_rekeys_of_its_key_servers_and_hears_nobody_else_at_their_address() {
-    let (namespace, _) = scene("gvt-source");
+fn joins_source_specific_group_and_ignores_other_senders() {
+    let (namespace, _) = set_up("gvt-source");
     assert!(namespace.succeeds(&split("ip address add fd99::2/64 dev eth0 nodad")));
     for words in [
         "ip address add 10.99.0.3/24 dev eth0",
         "ip address add fd99::1/64 dev eth0 nodad",
         "ip address add fd99::3/64 dev eth0 nodad",
     ] {
-        let added = namespace.at_neighbour(&split(words)).status();
+        let added = namespace.neighbour_command(&split(words)).status();
         assert!(added.expect("ip").success(), "{words}");
     }
     for family in FAMILIES {
         let (group, key_server, other, fields) = family;
         let file = tempfile::NamedTempFile::new().expect("temporary file");
         let _capture = capture(&namespace, &file);
-        let wanted = RekeyGroup {
+        let rekey_group = RekeyGroup {
             address: SocketAddr::new(address(group), 848),
             sources: [address(key_server)].into(),
         };
-        let asked = || {
+        let has_joined = || {
             let mut command = Command::new("tshark");
             command.args(["-n", "-T", "fields", "-r"]).arg(file.path());
             fields.iter().for_each(|field| {
@@ -71,9 +71,10 @@ fn a_member_asks_for_rekeys_of_its_key_servers_and_hears_nobody_else_at_their_ad
             });
             let output = command.stderr(Stdio::null()).output().expect("tshark");
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            text.lines().any(|line| joins(line, group, key_server))
+            text.lines()
+                .any(|line| has_source_specific_join(line, group, key_server))
         };
-        let heard = namespace.inside(|| {
+        let first_source = namespace.run_inside(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -82,22 +83,22 @@ fn a_member_asks_for_rekeys_of_its_key_servers_and_hears_nobody_else_at_their_ad
                 let servers = [SocketAddr::new(address(key_server), 848)];
                 let mut sockets = IkeSockets::bind(848, 0x47, &servers).expect("sockets");
                 let interface = nix::net::if_::if_nametoindex("eth0").expect("an interface");
-                sockets.set_rekey_groups(&[wanted], &[interface]);
-                wait_until("the source-specific join", asked);
+                sockets.set_rekey_groups(&[rekey_group], &[interface]);
+                wait_until("the source-specific join", has_joined);
                 for source in [other, key_server] {
-                    namespace.neighbour_sends(address(source), address(group));
+                    namespace.send_from_neighbour(address(source), address(group));
                 }
-                let first = tokio::time::timeout(LIMIT, sockets.receive()).await;
+                let first = tokio::time::timeout(TIMEOUT, sockets.receive()).await;
                 first.expect("a datagram").remote.ip()
             })
         });
-        assert_eq!(heard, address(key_server), "{other} sent first");
+        assert_eq!(first_source, address(key_server), "{other} sent first");
     }
 }
 
 /// Returns whether a membership report joins `group` for `source` only. The report may have other
 /// records, because the kernel batches them.
-fn joins(report: &str, group: &str, source: &str) -> bool {
+fn has_source_specific_join(report: &str, group: &str, source: &str) -> bool {
     let fields: Vec<Vec<&str>> = report
         .split('\t')
         .map(|field| field.split(',').collect())
@@ -114,13 +115,13 @@ fn split(words: &str) -> Vec<&str> {
 }
 
 /// Starts capturing `eth0` into `file` and waits until tcpdump is listening.
-fn capture(namespace: &Namespace, file: &tempfile::NamedTempFile) -> Running {
+fn capture(namespace: &Namespace, file: &tempfile::NamedTempFile) -> ChildGuard {
     let mut command = namespace.command("tcpdump");
     command.args(split("-Z root -i eth0 -n -U --immediate-mode -w"));
     command.arg(file.path()).stderr(Stdio::piped());
-    let mut running = Running::new(command.spawn().expect("tcpdump"));
-    let said = BufReader::new(running.stderr.take().expect("piped"));
-    let mut lines = said.lines().map_while(Result::ok);
+    let mut running = ChildGuard::new(command.spawn().expect("tcpdump"));
+    let stderr = BufReader::new(running.stderr.take().expect("piped"));
+    let mut lines = stderr.lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("listening on")));
     running
 }

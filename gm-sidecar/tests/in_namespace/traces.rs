@@ -2,24 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use super::{CONFIG, scene_with};
-use test_support::collector::{Collector, stated};
+use super::{CONFIG, set_up_with_config};
+use test_support::collector::{Collector, span_attribute};
 
 #[test]
 #[ignore = "needs root"]
-fn an_attempt_to_register_is_traced_by_a_thread_without_more_privileges() {
+fn traces_registration_and_exporter_thread_has_no_extra_capabilities() {
     // There is no route to this key server, so the registration attempt fails immediately.
     let config = CONFIG.replace("10.99.0.1:848", "10.98.0.1:848");
-    let (namespace, member) = scene_with("gvt-traces", &config);
-    let mut collector = Collector::at(namespace.listen_on_loopback());
+    let (namespace, member) = set_up_with_config("gvt-traces", &config);
+    let mut collector = Collector::with_listener(namespace.listen_on_loopback());
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.address.as_str()),
         ("OTEL_BSP_SCHEDULE_DELAY", "50"),
     ];
-    let process = member.start_with(&namespace, &variables);
-    let failed = collector.span("registration", "failed");
-    assert_eq!(stated(&failed, "getvpn.group_id"), "7");
-    assert_eq!(stated(&failed, "getvpn.key_server"), "10.98.0.1:848");
+    let process = member.start_with_env(&namespace, &variables);
+    let failed = collector.wait_for_span("registration", "failed");
+    assert_eq!(span_attribute(&failed, "getvpn.group_id"), "7");
+    assert_eq!(
+        span_attribute(&failed, "getvpn.key_server"),
+        "10.98.0.1:848"
+    );
     assert!(collector.services.contains("getvpn-gm-sidecar"));
 
     let mut names = BTreeSet::new();

@@ -37,15 +37,15 @@ pub enum AuditEvent {
     },
     /// This host was suspended, or its wall clock jumped forward. The members' pseudotime may now
     /// differ from this key server's.
-    StoodStill {
+    Suspended {
         /// Lower bound on the length of the suspension.
-        stood: Duration,
+        duration: Duration,
     },
     /// All keys of a group were replaced, because the stored state may have come from an old
     /// snapshot.
     KeysReset { group: String },
     /// This key server evicts an identity again, because the other key servers lost the eviction.
-    EvictionRepeated { group: String, identity: String },
+    EvictionReapplied { group: String, identity: String },
     /// A member's pseudotime is ahead of this key server's. A rekey follows to resynchronise all
     /// members.
     MemberAhead {
@@ -54,12 +54,12 @@ pub enum AuditEvent {
         ahead: Duration,
     },
     /// A registration was denied.
-    Refused {
+    RegistrationDenied {
         /// Name of the group, or the requested group ID if the group does not exist.
         group: String,
         identity: String,
         remote: SocketAddr,
-        cause: RefusalCause,
+        cause: RejectionCause,
     },
     /// A plain IKEv2 peer authenticated without joining a group.
     Authenticated {
@@ -94,7 +94,7 @@ pub enum AuditEvent {
     },
     /// A member is being removed because its certificate expired before it re-registered with a new
     /// certificate.
-    CertificateEnded {
+    CertificateExpired {
         group: String,
         identity: String,
         /// The member's last known address.
@@ -129,9 +129,9 @@ pub enum AuditEvent {
         /// Number of members that the rekey was sent to.
         addressed: u32,
         /// Number of members that support acknowledgements but did not acknowledge the rekey.
-        silent: u32,
+        unacknowledged: u32,
         /// Whether this key server process delivered the rekey.
-        own: bool,
+        sent_by_self: bool,
     },
     /// Planning a rekey failed and will be retried.
     PlanFailed {
@@ -149,15 +149,15 @@ pub enum AuditEvent {
 
 /// The reason for rejecting a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RefusalCause {
+pub enum RejectionCause {
     #[error("there is no such group")]
-    Group,
+    GroupNotFound,
     /// The member identified its group by an address, a name or a string instead of a numeric ID
     /// (RFC 9838 §4.2).
     #[error(
         "only numeric group IDs are supported: the member must identify its group by a key ID of four bytes"
     )]
-    GroupName,
+    NonNumericGroupId,
     /// The member's identity matches none of the policy's identity patterns.
     #[error("the identity is not authorised for the group")]
     Identity,
@@ -201,12 +201,12 @@ pub enum RefusalCause {
     #[error("the group has no keys yet")]
     NoKeys,
     #[error("the member registers too often")]
-    TooOften,
+    RateLimited,
     #[error("no quorum of key servers can be reached")]
     NoQuorum,
     /// The Sender-IDs of this epoch are exhausted. A new epoch starts shortly.
     #[error("the Sender-IDs of this epoch are used up")]
-    SenderIds,
+    SenderIdsExhausted,
     /// The group has reached its maximum number of members.
     #[error("the group is full")]
     Full,
@@ -216,11 +216,11 @@ pub enum RefusalCause {
     Internal,
 }
 
-impl RefusalCause {
+impl RejectionCause {
     gikev2::labels! {
         code {
-            Self::Group => "group_not_found",
-            Self::GroupName => "group_name",
+            Self::GroupNotFound => "group_not_found",
+            Self::NonNumericGroupId => "group_name",
             Self::Identity => "identity",
             Self::Address => "address",
             Self::Evicted => "evicted",
@@ -232,9 +232,9 @@ impl RefusalCause {
             Self::RekeyTransport => "rekey_transport",
             Self::Rules => "rules",
             Self::NoKeys => "no_keys",
-            Self::TooOften => "too_often",
+            Self::RateLimited => "too_often",
             Self::NoQuorum => "no_quorum",
-            Self::SenderIds => "sender_ids",
+            Self::SenderIdsExhausted => "sender_ids",
             Self::Full => "full",
             Self::TimedOut => "timed_out",
             Self::Internal => "internal",

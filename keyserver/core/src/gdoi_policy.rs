@@ -2,7 +2,7 @@
 //! traffic keys as G-IKEv2 members.
 
 use crds::policy::{self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash};
-use gdoi::crypto::{AesKeyLength, Encoding, HashAlgorithm, SignatureForm, SigningKey};
+use gdoi::crypto::{AesKeyLength, DigestEncoding, HashAlgorithm, SignatureFormat, SigningKey};
 use gdoi::push::Kek;
 use gdoi::wire::{
     AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupAssociatedPolicy,
@@ -11,7 +11,9 @@ use gdoi::wire::{
 use gikev2::Secret;
 use gikev2::wire::{RekeySpi, TrafficSelector};
 
-use crate::group_policy::{self, KeyOfGroup, PORT, seconds_up, short_seconds};
+use crate::group_policy::{
+    self, GIKEV2_PORT, TrafficKeyEntry, ceil_lifetime_seconds, ceil_seconds_u16,
+};
 use crate::keying_material;
 use crate::log_time::LogTime;
 use crate::state::group::Group;
@@ -22,26 +24,26 @@ use crate::wire_policy;
 
 /// A GDOI group policy and the matching Key Download payload.
 #[derive(Default)]
-pub struct Told {
+pub struct GdoiPayloads {
     pub policy: GroupPolicy,
     pub keys: KeyDownload,
 }
 
 /// Returns the hash algorithm and encoding that `policy` specifies for rekey signatures.
-fn form(policy: &GdoiPolicy) -> SignatureForm {
-    SignatureForm {
+fn signature_form(policy: &GdoiPolicy) -> SignatureFormat {
+    SignatureFormat {
         hash: match policy.signature_hash {
             GdoiSignatureHash::Sha256 => HashAlgorithm::Sha256,
             GdoiSignatureHash::Sha1 => HashAlgorithm::Sha1,
         },
         encoding: match policy.signature_encoding {
-            GdoiSignatureEncoding::DigestInfo => Encoding::DigestInfo,
-            GdoiSignatureEncoding::BareHash => Encoding::BareHash,
+            GdoiSignatureEncoding::DigestInfo => DigestEncoding::DigestInfo,
+            GdoiSignatureEncoding::BareHash => DigestEncoding::BareHash,
         },
     }
 }
 
-fn transform(encryption: EspEncryption) -> EspTransform {
+fn esp_transform(encryption: EspEncryption) -> EspTransform {
     use AesKeyLength::{Aes128, Aes256};
     use HashAlgorithm::{Sha1, Sha256};
     match encryption {
@@ -58,7 +60,7 @@ fn transform(encryption: EspEncryption) -> EspTransform {
 
 /// Returns the signer for GDOI rekeys under `policy`, or `None` if `key` is not an RSA key.
 pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<SigningKey> {
-    SigningKey::from_der(key.private_key.as_bytes(), form(policy)).ok()
+    SigningKey::from_der(key.private_key.as_bytes(), signature_form(policy)).ok()
 }
 
 /// Returns the SPI of the GDOI KEK that is paired with a Rekey SA.
@@ -66,16 +68,16 @@ pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<Sign
 /// The two SPIs must differ. With multicast rekeys, routers also receive the G-IKEv2 messages and
 /// must not mistake them for messages under their KEK.
 pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
-    RekeySpi(spi.0.map(|octet| !octet))
+    RekeySpi(spi.0.map(|byte| !byte))
 }
 
 /// Returns the GDOI KEK that is paired with a Rekey SA, if any.
 pub fn kek(sa: &RekeySa) -> Option<Kek> {
-    let octets = keying_material::keks(&sa.keying_material).next()?;
-    Kek::new(kek_spi(sa.spi), &Secret::from_slice(octets))
+    let bytes = keying_material::gdoi_keks(&sa.keying_material).next()?;
+    Kek::new(kek_spi(sa.spi), &Secret::from_slice(bytes))
 }
 
-impl Told {
+impl GdoiPayloads {
     /// Adds the GDOI KEK of the Rekey SA `sa` and the public key that verifies its rekeys, using
     /// the settings in `group`.
     pub fn add_kek(
@@ -91,26 +93,31 @@ impl Told {
         let family = if address.is_ipv4() { 4 } else { 6 };
         self.policy.kek = Some(KekPolicy {
             // Leave the source address unspecified, because it changes after a failover.
-            source: Endpoint::single(wire_policy::unspecified(family), PORT),
+            source: Endpoint::single(wire_policy::unspecified_address(family), GIKEV2_PORT),
             destination: Endpoint::single(address, port),
             spi: kek_spi(sa.spi),
             key_length: AesKeyLength::Aes256,
-            lifetime_seconds: seconds_up(sa.ends.millis_since(time)),
-            signature_hash: signer.form().hash,
+            lifetime_seconds: ceil_lifetime_seconds(sa.ends.millis_since(time)),
+            signature_hash: signer.format().hash,
             signature_key_bits: u16::try_from(signer.signature_length() * 8).ok(),
-            acknowledged: gdoi.acknowledgements,
-            ignored: Vec::new(),
+            ack_requested: gdoi.acknowledgements,
+            ignored_attributes: Vec::new(),
         });
         self.keys.kek = Some(KekKeys {
             spi: kek_spi(sa.spi),
-            iv_and_key: Secret::from_slice(keying_material::keks(&sa.keying_material).next()?),
+            iv_and_key: Secret::from_slice(keying_material::gdoi_keks(&sa.keying_material).next()?),
             signature_key: Some(signing_key.public_key.clone()),
         });
         Some(())
     }
 
     /// Adds a traffic key.
-    pub fn add_tek(&mut self, entry: &KeyOfGroup<'_>, direction: policy::Direction, time: LogTime) {
+    pub fn add_tek(
+        &mut self,
+        entry: &TrafficKeyEntry<'_>,
+        direction: policy::Direction,
+        time: LogTime,
+    ) {
         let policy = &entry.association.policy;
         let (source, destination) = wire_policy::selectors(policy, entry.family);
         let endpoint = |selector: &TrafficSelector| Endpoint {
@@ -119,7 +126,7 @@ impl Told {
                 .filter(|port| *port == selector.ports.end)
                 .unwrap_or(0),
         };
-        let transform = transform(policy.encryption);
+        let transform = esp_transform(policy.encryption);
         self.policy.teks.push(TekPolicy {
             spi: entry.key.spi.into(),
             protocol: source.protocol,
@@ -132,7 +139,7 @@ impl Told {
                 policy::Direction::Both => Direction::Both,
                 policy::Direction::ReceiveOnly => Direction::Receive,
             },
-            lifetime_seconds: seconds_up(entry.key.gone().millis_since(time)),
+            lifetime_seconds: ceil_lifetime_seconds(entry.key.expires_at().millis_since(time)),
             lifetime_kilobytes: None,
         });
         let material = entry.key.keying_material.as_bytes();
@@ -148,8 +155,8 @@ impl Told {
     /// Sets the delays after which senders switch to new keys and old keys are removed.
     pub fn set_delays(&mut self, activation_ms: u32, deactivation_ms: u32) {
         self.policy.group_wide = Some(GroupAssociatedPolicy {
-            activation_delay_seconds: Some(short_seconds(activation_ms)),
-            deactivation_delay_seconds: Some(short_seconds(deactivation_ms)),
+            activation_delay_seconds: Some(ceil_seconds_u16(activation_ms)),
+            deactivation_delay_seconds: Some(ceil_seconds_u16(deactivation_ms)),
             sender_ids: None,
         });
     }
@@ -157,14 +164,14 @@ impl Told {
 
 /// Builds the policy and keys, without Sender-IDs, for a GDOI member that registers at `time`.
 /// Returns `None` if the group has no KEK yet.
-pub fn registration(group: &Group, time: LogTime) -> Option<Told> {
+pub fn registration_payloads(group: &Group, time: LogTime) -> Option<GdoiPayloads> {
     let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
     let policy = &group.policy;
-    let mut told = Told::default();
-    told.add_kek(policy, sa, signing_key, time)?;
-    for entry in group_policy::current_and_staged(&group.associations, time) {
-        told.add_tek(&entry, policy.direction, time);
+    let mut payloads = GdoiPayloads::default();
+    payloads.add_kek(policy, sa, signing_key, time)?;
+    for entry in group_policy::current_and_staged_keys(&group.associations, time) {
+        payloads.add_tek(&entry, policy.direction, time);
     }
-    told.set_delays(policy.activation_delay_ms, policy.deactivation_delay_ms);
-    Some(told)
+    payloads.set_delays(policy.activation_delay_ms, policy.deactivation_delay_ms);
+    Some(payloads)
 }

@@ -19,13 +19,13 @@ use crate::wire_policy;
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 
 /// UDP port of G-IKEv2.
-pub(crate) const PORT: u16 = 848;
+pub(crate) const GIKEV2_PORT: u16 = 848;
 /// IP protocol number of UDP.
-const UDP: u8 = 17;
+const IPPROTO_UDP: u8 = 17;
 
 /// A traffic key with the context needed to build its GSA policy.
 #[derive(Clone, Copy)]
-pub struct KeyOfGroup<'a> {
+pub struct TrafficKeyEntry<'a> {
     /// The security association that the key belongs to.
     pub association: &'a Association,
     /// IP version: 4 or 6.
@@ -35,13 +35,16 @@ pub struct KeyOfGroup<'a> {
 
 /// Returns the keys that a member must hold at `time`: the current key and all staged keys of every
 /// active key chain.
-pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<KeyOfGroup<'_>> {
+pub fn current_and_staged_keys(
+    associations: &Associations,
+    time: LogTime,
+) -> Vec<TrafficKeyEntry<'_>> {
     let mut keys = Vec::new();
     for (association, family, chain) in associations.chains().filter(|(it, ..)| !it.removed) {
         let current = chain.current(time).map(|key| key.number);
         for key in chain.keys() {
             if Some(key.number) == current || (key.activates > time && key.retired.is_none()) {
-                keys.push(KeyOfGroup {
+                keys.push(TrafficKeyEntry {
                     association,
                     family,
                     key,
@@ -53,13 +56,15 @@ pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<Key
 }
 
 /// Builds the GSA policy of a traffic key at `time`.
-pub fn data_policy(entry: &KeyOfGroup<'_>, time: LogTime) -> SaPolicy {
+pub fn data_policy(entry: &TrafficKeyEntry<'_>, time: LogTime) -> SaPolicy {
     let policy = &entry.association.policy;
     let (source, destination) = wire_policy::selectors(policy, entry.family);
     let transforms = wire_policy::data_transforms(policy.encryption).to_vec();
     let mut data = DataSaPolicy::esp(entry.key.spi.into(), source, destination, transforms);
-    data.lifetime_seconds = Some(seconds_up(entry.key.gone().millis_since(time)));
-    data.activation_delay_ms = Some(saturating(entry.key.activates.millis_since(time)));
+    data.lifetime_seconds = Some(ceil_lifetime_seconds(
+        entry.key.expires_at().millis_since(time),
+    ));
+    data.activation_delay_ms = Some(saturate_to_u32(entry.key.activates.millis_since(time)));
     data.association = Some(entry.association.number);
     data.pseudotime_window_ms = match policy.anti_replay {
         AntiReplay::TimeBased { window_ms } => Some(window_ms),
@@ -88,7 +93,7 @@ pub(crate) fn rekey_transforms() -> [Transform; 2] {
 pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
     match &group.rekey.transport {
         RekeyTransport::Multicast { address, port, .. } => (*address, *port),
-        RekeyTransport::Unicast => (wire_policy::unspecified(4), PORT),
+        RekeyTransport::Unicast => (wire_policy::unspecified_address(4), GIKEV2_PORT),
     }
 }
 
@@ -113,17 +118,17 @@ pub fn rekey_policy(
     SaPolicy::Rekey(RekeySaPolicy {
         spi: sa.spi.into(),
         source: TrafficSelector {
-            protocol: UDP,
+            protocol: IPPROTO_UDP,
             ports: PortRange::ANY,
             addresses: source,
         },
         destination: TrafficSelector {
-            protocol: UDP,
+            protocol: IPPROTO_UDP,
             ports: PortRange::single(port),
             addresses: AddressRange::single(address),
         },
         transforms,
-        lifetime_seconds: Some(seconds_up(sa.ends.millis_since(time))),
+        lifetime_seconds: Some(ceil_lifetime_seconds(sa.ends.millis_since(time))),
         initial_message_id: (sa.next_message_id > 0).then_some(sa.next_message_id),
         next_spis: Vec::new(),
         unknown: Vec::new(),
@@ -132,7 +137,7 @@ pub fn rekey_policy(
 
 /// Inputs for building the group-wide policy of a GSA payload.
 #[derive(Clone, Copy)]
-pub struct GroupWide<'a> {
+pub struct GroupWideParams<'a> {
     /// The policy that is active once the message is applied.
     pub policy: &'a GroupPolicy,
     pub revision: u64,
@@ -141,38 +146,45 @@ pub struct GroupWide<'a> {
     pub associations: &'a Associations,
     pub pseudotime_ms: u64,
     /// Whether the recipient is assigned Sender-IDs. True only when a sender registers.
-    pub sender: bool,
+    pub assigns_sender_ids: bool,
     /// Whether the message includes the access list and the traffic direction.
-    pub complete: bool,
+    pub include_access_list: bool,
     /// Public key of the next rekey signing key, while that key is being announced to members.
     pub next_signing_key: Option<&'a [u8]>,
 }
 
 /// Builds the group-wide policy of a GSA payload.
-pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
-    let policy = content.policy;
-    let span_ms = wire_policy::span_ms(&policy.rekey, content.transport);
+pub fn group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy {
+    let policy = params.policy;
+    let span_ms = wire_policy::rekey_span_ms(&policy.rekey, params.transport);
     GroupWidePolicy {
-        activation_delay_seconds: Some(short_seconds(policy.activation_delay_ms)),
-        deactivation_delay_seconds: Some(short_seconds(policy.deactivation_delay_ms)),
-        sender_id_bits: content.sender.then(|| u16::from(policy.sender_id_bits)),
-        pseudotime_ms: Some(content.pseudotime_ms),
-        access_list: content
-            .complete
-            .then(|| wire_policy::access_list(policy, content.associations)),
-        direction: content.complete.then_some(match policy.direction {
-            policy::Direction::Both => Direction::Both,
-            policy::Direction::ReceiveOnly => Direction::ReceiveOnly,
-        }),
-        policy_revision: Some(content.revision),
-        next_auth_key: content.next_signing_key.map(<[u8]>::to_vec),
-        rekey_span_seconds: Some(short_seconds(span_ms)),
+        activation_delay_seconds: Some(ceil_seconds_u16(policy.activation_delay_ms)),
+        deactivation_delay_seconds: Some(ceil_seconds_u16(policy.deactivation_delay_ms)),
+        sender_id_bits: params
+            .assigns_sender_ids
+            .then(|| u16::from(policy.sender_id_bits)),
+        pseudotime_ms: Some(params.pseudotime_ms),
+        access_list: params
+            .include_access_list
+            .then(|| wire_policy::access_list(policy, params.associations)),
+        direction: params
+            .include_access_list
+            .then_some(match policy.direction {
+                policy::Direction::Both => Direction::Both,
+                policy::Direction::ReceiveOnly => Direction::ReceiveOnly,
+            }),
+        policy_revision: Some(params.revision),
+        next_auth_key: params.next_signing_key.map(<[u8]>::to_vec),
+        rekey_span_seconds: Some(ceil_seconds_u16(span_ms)),
         unknown: Vec::new(),
     }
 }
 
 /// Builds a GSA payload from SA policies and a group-wide policy.
-pub fn payload(policies: Vec<SaPolicy>, group_wide: GroupWidePolicy) -> GroupSecurityAssociation {
+pub fn gsa_payload(
+    policies: Vec<SaPolicy>,
+    group_wide: GroupWidePolicy,
+) -> GroupSecurityAssociation {
     GroupSecurityAssociation {
         policies,
         group_wide: Some(group_wide),
@@ -181,22 +193,22 @@ pub fn payload(policies: Vec<SaPolicy>, group_wide: GroupWidePolicy) -> GroupSec
 
 /// Converts a lifetime to whole seconds. Rounds up so that the SA does not expire early on the
 /// member, and returns at least 1 because zero is not a valid lifetime.
-pub(crate) fn seconds_up(milliseconds: u64) -> u32 {
+pub(crate) fn ceil_lifetime_seconds(milliseconds: u64) -> u32 {
     u32::try_from(milliseconds.div_ceil(1_000).max(1)).unwrap_or(u32::MAX)
 }
 
-pub(crate) fn short_seconds(milliseconds: u32) -> u16 {
+pub(crate) fn ceil_seconds_u16(milliseconds: u32) -> u16 {
     u16::try_from(milliseconds.div_ceil(1_000)).unwrap_or(u16::MAX)
 }
 
-fn saturating(milliseconds: u64) -> u32 {
+fn saturate_to_u32(milliseconds: u64) -> u32 {
     u32::try_from(milliseconds).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keying_material::REKEY_KEYING_MATERIAL_OCTETS;
+    use crate::keying_material::REKEY_KEYING_MATERIAL_LEN;
     use crds::policy::EspEncryption;
     use gikev2::crypto::aead::AeadAlgorithm;
 
@@ -213,7 +225,7 @@ mod tests {
             .collect();
         let sa = RekeySa {
             spi: crate::state::spi::RekeySaSpi([1; 16]),
-            keying_material: crate::secret::SecretBytes::new(vec![0; REKEY_KEYING_MATERIAL_OCTETS]),
+            keying_material: crate::secret::SecretBytes::new(vec![0; REKEY_KEYING_MATERIAL_LEN]),
             next_message_id: 0,
             began: LogTime::ZERO,
             ends: LogTime::ZERO.plus_millis(60_000),
@@ -241,6 +253,6 @@ mod tests {
             "expected three data SA ciphers and one Rekey SA cipher"
         );
         assert!(keys.iter().all(|length| *length <= wrap), "{keys:?}");
-        assert_eq!(wrap + 36, REKEY_KEYING_MATERIAL_OCTETS);
+        assert_eq!(wrap + 36, REKEY_KEYING_MATERIAL_LEN);
     }
 }

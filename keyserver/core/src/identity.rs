@@ -12,21 +12,21 @@ use serde::{Deserialize, Serialize};
 ///
 /// The marker is stored in the list of the certificate's names, so that key servers of every
 /// release preserve it. No member can authenticate with this ID type.
-const CERTIFICATE_END: u8 = 201;
+const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
 /// Private-use ID type of the marker for a member that registered over GDOI.
-const GDOI: u8 = 202;
+const ID_TYPE_GDOI: u8 = 202;
 
 /// Private-use ID type of the marker for a G-IKEv2 member whose credentials would also work for
 /// GDOI.
-const ABLE_TO_SPEAK_GDOI: u8 = 203;
+const ID_TYPE_GDOI_CAPABLE: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
 /// case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberIdentity {
     id_type: u8,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
     /// Text form, used for display and pattern matching. It is replicated so that all key servers
     /// show the same text.
     ///
@@ -37,7 +37,7 @@ pub struct MemberIdentity {
 
 impl PartialEq for MemberIdentity {
     fn eq(&self, other: &Self) -> bool {
-        self.proven() == other.proven()
+        self.comparison_key() == other.comparison_key()
     }
 }
 
@@ -51,7 +51,7 @@ impl PartialOrd for MemberIdentity {
 
 impl Ord for MemberIdentity {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.proven().cmp(&other.proven())
+        self.comparison_key().cmp(&other.comparison_key())
     }
 }
 
@@ -59,21 +59,21 @@ impl MemberIdentity {
     /// Creates an identity from an ID payload. `subject` is the certificate's subject as a string,
     /// used for distinguished names.
     pub fn new(identification: &Identification, subject: Option<&str>) -> Self {
-        let mut octets = identification.data.clone();
+        let mut bytes = identification.data.clone();
         if identification.id_type == IdType::FQDN {
-            octets.make_ascii_lowercase();
+            bytes.make_ascii_lowercase();
         }
         let canonical = Identification {
             id_type: identification.id_type,
-            data: octets.clone(),
+            data: bytes.clone(),
         };
         let text = match (identification.id_type, subject) {
             (IdType::DER_ASN1_DN, Some(subject)) => subject.to_owned(),
-            _ => value_of(&canonical),
+            _ => format_id_value(&canonical),
         };
         Self {
             id_type: identification.id_type.0,
-            octets,
+            bytes: bytes,
             text,
         }
     }
@@ -81,29 +81,29 @@ impl MemberIdentity {
     /// Parses an identity in the `kind:value` format of [`Self::to_exact_string`]: `FQDN:m-1`,
     /// `KeyID:m-1`, `Address:192.0.2.1`, or `DistinguishedName:0x30…` with a DER-encoded
     /// certificate subject.
-    pub fn from_exact(name: &str) -> Option<Self> {
+    pub fn parse_exact(name: &str) -> Option<Self> {
         let (kind, value) = name.split_once(':')?;
-        let octets = value
+        let bytes = value
             .strip_prefix("0x")
             .and_then(|digits| hex::decode(digits).ok());
-        let identification = match (kind, octets) {
+        let identification = match (kind, bytes) {
             ("FQDN", _) if !value.is_empty() => Identification::fqdn(value),
-            ("KeyID", Some(octets)) => Identification::new(IdType::KEY_ID, &octets),
+            ("KeyID", Some(bytes)) => Identification::new(IdType::KEY_ID, &bytes),
             ("KeyID", None) if !value.is_empty() => {
                 Identification::new(IdType::KEY_ID, value.as_bytes())
             }
             ("Address", _) => Identification::address(value.parse().ok()?),
-            ("DistinguishedName", Some(octets)) => Identification::distinguished_name(&octets),
+            ("DistinguishedName", Some(bytes)) => Identification::distinguished_name(&bytes),
             _ => return None,
         };
         Some(Self::new(&identification, None))
     }
 
     /// Formats the identity losslessly, so that [`Self::parse_exact`] can parse it back.
-    pub fn exact(&self) -> String {
+    pub fn to_exact_string(&self) -> String {
         match self.kind() {
             Some(kind @ IdentityKind::DistinguishedName) => {
-                format!("{kind}:{}", hexadecimal(&self.octets))
+                format!("{kind}:{}", format_hex(&self.bytes))
             }
             _ => self.to_string(),
         }
@@ -111,65 +111,69 @@ impl MemberIdentity {
 
     /// Creates a marker that stores a certificate's expiry time in the list of the certificate's
     /// names. `not_after` is in UNIX seconds.
-    pub fn certificate_end(not_after: i64) -> Self {
+    pub fn certificate_expiry_marker(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
-            id_type: CERTIFICATE_END,
-            octets: seconds.to_be_bytes().to_vec(),
+            id_type: ID_TYPE_CERTIFICATE_EXPIRY,
+            bytes: seconds.to_be_bytes().to_vec(),
             text: String::new(),
         }
     }
 
     /// Returns the time stored by [`Self::certificate_expiry_marker`] in UNIX milliseconds, or
     /// `None` for any other identity.
-    pub(crate) fn until_ms(&self) -> Option<u64> {
-        let octets = self.octets.as_slice().try_into().ok()?;
-        (self.id_type == CERTIFICATE_END).then(|| u64::from_be_bytes(octets).saturating_mul(1_000))
+    pub(crate) fn certificate_expiry_ms(&self) -> Option<u64> {
+        let bytes = self.bytes.as_slice().try_into().ok()?;
+        (self.id_type == ID_TYPE_CERTIFICATE_EXPIRY)
+            .then(|| u64::from_be_bytes(bytes).saturating_mul(1_000))
     }
 
     /// Creates the marker for a member that registered over GDOI.
-    pub(crate) fn gdoi() -> Self {
+    pub(crate) fn gdoi_marker() -> Self {
         Self {
-            id_type: GDOI,
-            octets: Vec::new(),
+            id_type: ID_TYPE_GDOI,
+            bytes: Vec::new(),
             text: String::new(),
         }
     }
 
     /// Creates the marker for a member that could have registered over GDOI earlier and may
     /// therefore know the GDOI KEK.
-    pub(crate) fn able_to_speak_gdoi() -> Self {
+    pub(crate) fn gdoi_capable_marker() -> Self {
         Self {
-            id_type: ABLE_TO_SPEAK_GDOI,
-            ..Self::gdoi()
+            id_type: ID_TYPE_GDOI_CAPABLE,
+            ..Self::gdoi_marker()
         }
     }
 
     /// Returns the names in `certificate` other than this identity, followed by the certificate's
     /// expiry marker.
-    pub(crate) fn others_of(&self, certificate: Option<&PeerCertificate>) -> Vec<Self> {
-        let names = certificate.into_iter().flat_map(Self::all_of);
-        let end = certificate.map(|it| Self::certificate_end(it.not_after()));
-        names.filter(|name| name != self).chain(end).collect()
+    pub(crate) fn other_names_and_expiry(
+        &self,
+        certificate: Option<&PeerCertificate>,
+    ) -> Vec<Self> {
+        let names = certificate.into_iter().flat_map(Self::all_in_certificate);
+        let expiry = certificate.map(|it| Self::certificate_expiry_marker(it.not_after()));
+        names.filter(|name| name != self).chain(expiry).collect()
     }
 
     /// Returns whether this identity is the [`Self::gdoi_marker`].
-    pub(crate) fn is_gdoi(&self) -> bool {
-        self.id_type == GDOI
+    pub(crate) fn is_gdoi_marker(&self) -> bool {
+        self.id_type == ID_TYPE_GDOI
     }
 
     /// Returns every identity that the holder of `certificate` may claim (RFC 4945 §3.1). An empty
     /// subject is skipped.
-    pub fn all_of(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
+    pub fn all_in_certificate(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
         let subject = Some(certificate.subject()).filter(|subject| !subject.is_empty());
         let subject = subject.map(|subject| {
             let name = Identification::distinguished_name(certificate.subject_der());
             Self::new(&name, Some(subject))
         });
-        let others = certificate.names().iter();
+        let alt_names = certificate.names().iter();
         subject
             .into_iter()
-            .chain(others.map(|name| Self::new(name, None)))
+            .chain(alt_names.map(|name| Self::new(name, None)))
     }
 
     /// Returns the identity kind used in policies, or `None` for ID types that policies cannot
@@ -191,13 +195,13 @@ impl MemberIdentity {
 
     /// Returns whether `name` refers to this identity, with or without the kind prefix (`FQDN:m-1`
     /// or `m-1`).
-    pub fn is_named(&self, name: &str) -> bool {
-        name == self.text || name == self.to_string() || name == self.exact()
+    pub fn matches_name(&self, name: &str) -> bool {
+        name == self.text || name == self.to_string() || name == self.to_exact_string()
     }
 
     /// Returns the fields that determine equality and ordering.
-    fn proven(&self) -> (u8, &[u8]) {
-        (self.id_type, &self.octets)
+    fn comparison_key(&self) -> (u8, &[u8]) {
+        (self.id_type, &self.bytes)
     }
 }
 
@@ -211,15 +215,15 @@ impl fmt::Display for MemberIdentity {
 }
 
 /// Formats the value of an ID payload, without its type, as printable text or as `0x`-prefixed hex.
-fn value_of(identification: &Identification) -> String {
+fn format_id_value(identification: &Identification) -> String {
     if identification.id_type == IdType::KEY_ID {
         // Print a key ID as text even if it is four bytes long and so looks like a numeric group
         // ID.
         return match std::str::from_utf8(&identification.data) {
-            Ok(text) if !text.is_empty() && text.bytes().all(|octet| octet.is_ascii_graphic()) => {
+            Ok(text) if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 text.to_owned()
             }
-            _ => hexadecimal(&identification.data),
+            _ => format_hex(&identification.data),
         };
     }
     let printed = identification.to_string();
@@ -229,8 +233,8 @@ fn value_of(identification: &Identification) -> String {
         .to_owned()
 }
 
-fn hexadecimal(octets: &[u8]) -> String {
-    format!("0x{}", hex::encode(octets))
+fn format_hex(bytes: &[u8]) -> String {
+    format!("0x{}", hex::encode(bytes))
 }
 
 #[cfg(test)]
@@ -243,7 +247,7 @@ mod tests {
     fn host_names_are_lower_case_and_can_be_named_with_or_without_kind() {
         let identity = MemberIdentity::new(&Identification::new(IdType::FQDN, b"M-1.Member"), None);
         assert_eq!(identity.to_string(), "FQDN:m-1.member");
-        assert!(identity.is_named("m-1.member") && identity.is_named("FQDN:m-1.member"));
+        assert!(identity.matches_name("m-1.member") && identity.matches_name("FQDN:m-1.member"));
         assert_eq!(
             identity,
             MemberIdentity::new(&Identification::new(IdType::FQDN, b"m-1.member"), None)
@@ -251,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_written_otherwise_is_the_same_member() {
+    fn subject_spelling_does_not_affect_equality() {
         let name = Identification::new(IdType::DER_ASN1_DN, b"name");
         let other = Identification::new(IdType::DER_ASN1_DN, b"other");
         let evicted = BTreeSet::from([MemberIdentity::new(&name, Some("CN=m-1"))]);
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_can_be_written_down_and_read_again() {
+    fn exact_string_round_trips() {
         let identities = [
             Identification::fqdn("M-1.member"),
             Identification::new(IdType::KEY_ID, b"m-1"),
@@ -273,16 +277,16 @@ mod tests {
         ];
         for identification in identities {
             let identity = MemberIdentity::new(&identification, Some("CN=m-1"));
-            let exact = identity.exact();
+            let exact = identity.to_exact_string();
             assert_eq!(
-                MemberIdentity::from_exact(&exact),
+                MemberIdentity::parse_exact(&exact),
                 Some(identity),
                 "{exact}"
             );
         }
         let text = Identification::new(IdType::KEY_ID, b"0x+f");
         assert_eq!(
-            MemberIdentity::from_exact("KeyID:0x+f"),
+            MemberIdentity::parse_exact("KeyID:0x+f"),
             Some(MemberIdentity::new(&text, None)),
             "invalid hex should be parsed as text"
         );
@@ -293,23 +297,23 @@ mod tests {
             "Address:m-1",
             "Name:m",
         ] {
-            assert_eq!(MemberIdentity::from_exact(name), None, "{name}");
+            assert_eq!(MemberIdentity::parse_exact(name), None, "{name}");
         }
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_no_name() {
-        let end = MemberIdentity::certificate_end(1_782_864_000);
+    fn certificate_expiry_marker_has_no_identity_kind() {
+        let end = MemberIdentity::certificate_expiry_marker(1_782_864_000);
         assert_eq!(
-            (end.until_ms(), end.kind()),
+            (end.certificate_expiry_ms(), end.kind()),
             (Some(1_782_864_000_000), None)
         );
         let name = MemberIdentity::new(&Identification::new(IdType::KEY_ID, &[0; 8]), None);
-        assert_eq!(name.until_ms(), None);
+        assert_eq!(name.certificate_expiry_ms(), None);
     }
 
     #[test]
-    fn octets_that_are_not_text_are_shown_in_hexadecimal() {
+    fn bytes_that_are_not_text_are_shown_in_hexadecimal() {
         let identity =
             MemberIdentity::new(&Identification::new(IdType::KEY_ID, &[0, 27, 255]), None);
         assert_eq!(identity.to_string(), "KeyID:0x001bff");

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proposal_has_one_text_at_both_ends() {
+    fn policy_and_protocol_proposals_display_identically() {
         let prfs = [IkePrf::Sha256, IkePrf::Sha384, IkePrf::Sha512];
         let key_exchanges = [
             IkeKeyExchange::X25519MlKem768,
@@ -53,10 +53,10 @@ mod tests {
             .collect();
         assert_eq!(texts.len(), IkeProposal::all().count());
         assert!(texts.iter().all(|(policy, protocol)| policy == protocol));
-        let unsaid = RegistrationPolicy::default().proposals;
-        let unsaid: Vec<IkeProposal> = unsaid.into_iter().map(ike_proposal).collect();
+        let defaults = RegistrationPolicy::default().proposals;
+        let defaults: Vec<IkeProposal> = defaults.into_iter().map(ike_proposal).collect();
         assert_eq!(
-            unsaid,
+            defaults,
             IkeProposal::DEFAULT,
             "policy defaults should match the members' default proposals"
         );

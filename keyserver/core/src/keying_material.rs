@@ -18,37 +18,38 @@ use crate::state::rekey_sa::RekeySa;
 
 /// Length in bytes of a Rekey SA's keying material: GSK_e for AES-GCM-256 with its salt, and GSK_w
 /// for KW_5649_256.
-pub const REKEY_KEYING_MATERIAL_OCTETS: usize = 36 + 32;
+pub const REKEY_KEYING_MATERIAL_LEN: usize = 36 + 32;
 /// Length in bytes of a GDOI KEK: the IV and key for AES-256-CBC.
-const KEK_OCTETS: usize = 16 + 32;
+const GDOI_KEK_LEN: usize = 16 + 32;
 
 /// Generates keying material under `policy` for the Rekey SA that replaces `previous`.
-pub fn draw(
+pub fn generate(
     policy: &GroupPolicy,
-    before: Option<&RekeySa>,
+    previous: Option<&RekeySa>,
     entropy: &mut dyn Entropy,
 ) -> SecretBytes {
     if policy.registration.gdoi.is_none() {
-        return SecretBytes::random(REKEY_KEYING_MATERIAL_OCTETS, entropy);
+        return SecretBytes::random(REKEY_KEYING_MATERIAL_LEN, entropy);
     }
-    let drawn = SecretBytes::random(REKEY_KEYING_MATERIAL_OCTETS + KEK_OCTETS, entropy);
-    let before = before.and_then(|sa| keks(&sa.keying_material).next());
-    SecretBytes::new([drawn.as_bytes(), before.unwrap_or_default()].concat())
+    let generated = SecretBytes::random(REKEY_KEYING_MATERIAL_LEN + GDOI_KEK_LEN, entropy);
+    let previous = previous.and_then(|sa| gdoi_keks(&sa.keying_material).next());
+    SecretBytes::new([generated.as_bytes(), previous.unwrap_or_default()].concat())
 }
 
-pub fn own(material: &SecretBytes) -> Secret {
-    let octets = material.as_bytes();
-    Secret::from_slice(octets.get(..REKEY_KEYING_MATERIAL_OCTETS).unwrap_or(octets))
+pub fn gikev2_keys(material: &SecretBytes) -> Secret {
+    let bytes = material.as_bytes();
+    Secret::from_slice(bytes.get(..REKEY_KEYING_MATERIAL_LEN).unwrap_or(bytes))
 }
 
 /// Returns the current GDOI KEK and then the previous KEK, each as IV ‖ key.
-pub fn keks(material: &SecretBytes) -> impl Iterator<Item = &[u8]> {
-    let octets = material.as_bytes().get(REKEY_KEYING_MATERIAL_OCTETS..);
-    octets.unwrap_or_default().chunks_exact(KEK_OCTETS)
+pub fn gdoi_keks(material: &SecretBytes) -> impl Iterator<Item = &[u8]> {
+    let bytes = material.as_bytes().get(REKEY_KEYING_MATERIAL_LEN..);
+    bytes.unwrap_or_default().chunks_exact(GDOI_KEK_LEN)
 }
 
 /// Returns the keys that encrypt the messages of a Rekey SA. Fails with [`PlanError::RekeySa`] if
 /// the keying material has the wrong length.
-pub fn of(material: &SecretBytes) -> Result<RekeySaKeys, PlanError> {
-    RekeySaKeys::new(AeadAlgorithm::AesGcm256, &own(material)).map_err(|_| PlanError::RekeySa)
+pub fn rekey_sa_keys(material: &SecretBytes) -> Result<RekeySaKeys, PlanError> {
+    RekeySaKeys::new(AeadAlgorithm::AesGcm256, &gikev2_keys(material))
+        .map_err(|_| PlanError::RekeySa)
 }

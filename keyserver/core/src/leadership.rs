@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 /// The primary's view of one key server in the Raft cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct LeaderCandidate {
     /// Raft node ID.
     pub node: u64,
     /// Priority from 1 to 100. The key server with the highest priority is the preferred primary.
@@ -20,18 +20,21 @@ pub struct View {
 
 /// The decision of a newly elected Raft leader on whether to transfer leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Succession {
+pub enum LeaderDecision {
     Keep,
     /// Transfer leadership to the node with this ID.
-    HandTo(u64),
+    TransferTo(u64),
     /// Wait for a preferred key server that has not caught up yet.
     Wait,
 }
 
 /// Returns the Raft voters, most preferred first: by priority, then by address.
-fn preference(views: &[View]) -> Vec<&View> {
-    let mut voters: Vec<&View> = views.iter().filter(|view| view.voter).collect();
-    voters.sort_by_key(|view| Reverse((view.priority, view.address)));
+fn rank_voters(candidates: &[LeaderCandidate]) -> Vec<&LeaderCandidate> {
+    let mut voters: Vec<&LeaderCandidate> = candidates
+        .iter()
+        .filter(|candidate| candidate.voter)
+        .collect();
+    voters.sort_by_key(|candidate| Reverse((candidate.priority, candidate.address)));
     voters
 }
 
@@ -39,33 +42,38 @@ fn preference(views: &[View]) -> Vec<&View> {
 ///
 /// With `wait_for_preferred`, the leader waits for a preferred key server to catch up. Otherwise
 /// only key servers that have caught up are considered.
-pub fn succession(views: &[View], own: u64, patient: bool) -> Succession {
-    for view in preference(views) {
-        if view.node == own {
-            return Succession::Keep;
+pub fn decide_leader_transfer(
+    candidates: &[LeaderCandidate],
+    own_node: u64,
+    wait_for_preferred: bool,
+) -> LeaderDecision {
+    for candidate in rank_voters(candidates) {
+        if candidate.node == own_node {
+            return LeaderDecision::Keep;
         }
-        if view.caught_up {
-            return Succession::HandTo(view.node);
+        if candidate.caught_up {
+            return LeaderDecision::TransferTo(candidate.node);
         }
-        if patient {
-            return Succession::Wait;
+        if wait_for_preferred {
+            return LeaderDecision::Wait;
         }
     }
-    Succession::Keep
+    LeaderDecision::Keep
 }
 
 /// Returns the node that should take over when the primary `own_node` steps down or shuts down.
-pub fn successor(views: &[View], own: u64) -> Option<u64> {
-    let able = |view: &&View| view.caught_up && view.node != own;
-    preference(views)
+pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option<u64> {
+    let is_eligible =
+        |candidate: &&LeaderCandidate| candidate.caught_up && candidate.node != own_node;
+    rank_voters(candidates)
         .into_iter()
-        .find(able)
-        .map(|view| view.node)
+        .find(is_eligible)
+        .map(|candidate| candidate.node)
 }
 
 /// Returns whether a subset of `witnesses` nodes overlaps every majority of a cluster with `voters`
 /// nodes.
-pub const fn in_every_majority(witnesses: usize, voters: usize) -> bool {
+pub const fn intersects_every_majority(witnesses: usize, voters: usize) -> bool {
     witnesses * 2 >= voters
 }
 
@@ -73,11 +81,11 @@ pub const fn in_every_majority(witnesses: usize, voters: usize) -> bool {
 mod tests {
     use super::*;
 
-    fn view(node: u64, priority: u8, last: u8) -> View {
-        View {
+    fn candidate(node: u64, priority: u8, last_byte: u8) -> LeaderCandidate {
+        LeaderCandidate {
             node,
             priority,
-            address: IpAddr::from([172, 20, 0, last]),
+            address: IpAddr::from([172, 20, 0, last_byte]),
             voter: true,
             caught_up: true,
         }
@@ -86,38 +94,77 @@ mod tests {
     // GET VPN row 54
     #[test]
     fn the_highest_priority_is_preferred_and_the_highest_address_breaks_ties() {
-        let nodes = |views: &[View]| -> Vec<u64> {
-            preference(views).iter().map(|view| view.node).collect()
+        let nodes = |candidates: &[LeaderCandidate]| -> Vec<u64> {
+            rank_voters(candidates)
+                .iter()
+                .map(|view| view.node)
+                .collect()
         };
         assert_eq!(
-            nodes(&[view(1, 90, 9), view(2, 100, 1), view(3, 100, 2)]),
+            nodes(&[
+                candidate(1, 90, 9),
+                candidate(2, 100, 1),
+                candidate(3, 100, 2)
+            ]),
             [3, 2, 1]
         );
         // Addresses are compared numerically. A string comparison would rank 9 above 10.
-        assert_eq!(nodes(&[view(1, 100, 9), view(2, 100, 10)]), [2, 1]);
+        assert_eq!(
+            nodes(&[candidate(1, 100, 9), candidate(2, 100, 10)]),
+            [2, 1]
+        );
     }
 
     #[test]
-    fn whoever_is_elected_hands_over_to_the_highest_priority_that_is_up_to_date() {
-        let mut views = [view(1, 100, 1), view(2, 95, 2), view(3, 90, 3)];
-        assert_eq!(succession(&views, 3, true), Succession::HandTo(1));
-        assert_eq!(succession(&views, 1, true), Succession::Keep);
-        views[0].caught_up = false;
-        assert_eq!(succession(&views, 3, true), Succession::Wait);
-        assert_eq!(succession(&views, 3, false), Succession::HandTo(2));
-        assert_eq!(succession(&views, 2, false), Succession::Keep);
+    fn leader_transfers_to_highest_priority_caught_up_voter() {
+        let mut candidates = [
+            candidate(1, 100, 1),
+            candidate(2, 95, 2),
+            candidate(3, 90, 3),
+        ];
+        assert_eq!(
+            decide_leader_transfer(&candidates, 3, true),
+            LeaderDecision::TransferTo(1)
+        );
+        assert_eq!(
+            decide_leader_transfer(&candidates, 1, true),
+            LeaderDecision::Keep
+        );
+        candidates[0].caught_up = false;
+        assert_eq!(
+            decide_leader_transfer(&candidates, 3, true),
+            LeaderDecision::Wait
+        );
+        assert_eq!(
+            decide_leader_transfer(&candidates, 3, false),
+            LeaderDecision::TransferTo(2)
+        );
+        assert_eq!(
+            decide_leader_transfer(&candidates, 2, false),
+            LeaderDecision::Keep
+        );
         // A leader never waits for a key server with a lower priority.
-        views[1].caught_up = false;
-        assert_eq!(succession(&views, 1, true), Succession::Keep);
+        candidates[1].caught_up = false;
+        assert_eq!(
+            decide_leader_transfer(&candidates, 1, true),
+            LeaderDecision::Keep
+        );
     }
 
     #[test]
-    fn a_learner_or_one_that_lags_is_never_asked() {
-        let mut views = [view(1, 100, 1), view(2, 95, 2), view(3, 90, 3)];
-        views[0].voter = false;
-        views[1].caught_up = false;
-        assert_eq!(successor(&views, 4), Some(3));
-        assert_eq!(successor(&views, 3), None);
-        assert_eq!(succession(&views, 3, false), Succession::Keep);
+    fn never_transfers_to_learner_or_lagging_voter() {
+        let mut candidates = [
+            candidate(1, 100, 1),
+            candidate(2, 95, 2),
+            candidate(3, 90, 3),
+        ];
+        candidates[0].voter = false;
+        candidates[1].caught_up = false;
+        assert_eq!(choose_successor(&candidates, 4), Some(3));
+        assert_eq!(choose_successor(&candidates, 3), None);
+        assert_eq!(
+            decide_leader_transfer(&candidates, 3, false),
+            LeaderDecision::Keep
+        );
     }
 }

@@ -54,7 +54,7 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum plausible age of the primary's latest command, given that the primary proposes a command
 /// every [`TICK_INTERVAL`].
-const OLDEST_MS: u64 = 5_000;
+const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
 /// One key server's estimate of replicated time.
 ///
@@ -67,13 +67,13 @@ pub struct LogClock {
     anchored_at: Instant,
     /// Whether this key server is a secondary whose `anchor` comes from the current primary's
     /// commands.
-    follows: bool,
+    synced_to_primary: bool,
     /// Whether no Raft role has been reported since startup. Commands applied during this phase are
     /// replayed from disk.
     starting: bool,
     /// An estimate based only on command timestamps, with the instant at which it was taken. It may
     /// lag replicated time but is never ahead.
-    heard: (LogTime, Instant),
+    lower_bound: (LogTime, Instant),
 }
 
 impl LogClock {
@@ -88,15 +88,15 @@ impl LogClock {
         Self {
             anchor,
             anchored_at: now,
-            follows: false,
+            synced_to_primary: false,
             starting: true,
-            heard: (applied, now),
+            lower_bound: (applied, now),
         }
     }
 
     /// Returns the estimated replicated time at `now`.
     pub fn read(&self, now: Instant) -> LogTime {
-        carried(self.anchor, self.anchored_at, now)
+        extrapolate(self.anchor, self.anchored_at, now)
     }
 
     /// Returns the instant at which the estimate reaches `at`, or `now` if `at` is in the past.
@@ -114,27 +114,33 @@ impl LogClock {
     /// The first command from a new primary is also corrected by `age_ms`. If that age is
     /// implausible, it is ignored, and the estimate lags by at most [`TICK_INTERVAL`] until the
     /// next command.
-    pub fn observe(&mut self, now: Instant, applied: LogTime, follows: bool, age_ms: Option<u64>) {
-        let first = follows && !self.follows;
+    pub fn observe(
+        &mut self,
+        now: Instant,
+        applied: LogTime,
+        from_primary: bool,
+        age_ms: Option<u64>,
+    ) {
+        let first_from_primary = from_primary && !self.synced_to_primary;
         self.anchor = if self.starting {
             // Re-anchor on every replayed command, so that the most recent command on disk wins.
             // Wall clock jumps before that command then have no effect.
             applied.plus_millis(age_ms.unwrap_or(0))
-        } else if first {
-            applied.plus_millis(age_ms.filter(|age| *age <= OLDEST_MS).unwrap_or(0))
+        } else if first_from_primary {
+            applied.plus_millis(age_ms.filter(|age| *age <= MAX_COMMAND_AGE_MS).unwrap_or(0))
         } else {
             self.read(now).max(applied)
         };
         self.anchored_at = now;
-        self.follows |= follows;
-        let (time, since) = self.heard;
-        self.heard = (carried(time, since, now).max(applied), now);
+        self.synced_to_primary |= from_primary;
+        let (time, since) = self.lower_bound;
+        self.lower_bound = (extrapolate(time, since, now).max(applied), now);
     }
 
     /// Records that the primary changed or was lost. The estimate continues from its current value
     /// until the first command from a remote primary arrives.
-    pub fn change_primary(&mut self) {
-        self.follows = false;
+    pub fn handle_primary_change(&mut self) {
+        self.synced_to_primary = false;
         self.starting = false;
     }
 
@@ -144,17 +150,17 @@ impl LogClock {
     }
 
     /// Returns whether this secondary's clock has been set from a command of the current primary.
-    pub fn follows(&self) -> bool {
-        self.follows
+    pub fn is_synced_to_primary(&self) -> bool {
+        self.synced_to_primary
     }
 
     /// Synchronises the clock to the last applied command. That command must come from the current
     /// primary and must not have been replayed from disk.
-    pub fn follow(&mut self, now: Instant) {
-        let (time, since) = self.heard;
-        self.anchor = carried(time, since, now);
+    pub fn sync_to_primary(&mut self, now: Instant) {
+        let (time, since) = self.lower_bound;
+        self.anchor = extrapolate(time, since, now);
         self.anchored_at = now;
-        self.follows = true;
+        self.synced_to_primary = true;
     }
 
     /// Returns the time that a key server other than the primary may send to members or write into
@@ -162,18 +168,18 @@ impl LogClock {
     ///
     /// The result is based on command timestamps. Otherwise a wrong local wall clock could advance
     /// the time of the whole cluster.
-    pub fn follower(&self, now: Instant) -> LogTime {
-        if self.follows {
+    pub fn follower_time(&self, now: Instant) -> LogTime {
+        if self.synced_to_primary {
             self.read(now)
         } else {
-            let (time, since) = self.heard;
-            carried(time, since, now)
+            let (time, since) = self.lower_bound;
+            extrapolate(time, since, now)
         }
     }
 }
 
 /// Advances `time`, which was read at `since`, by the monotonic time elapsed until `now`.
-fn carried(time: LogTime, since: Instant, now: Instant) -> LogTime {
+fn extrapolate(time: LogTime, since: Instant, now: Instant) -> LogTime {
     let elapsed = now.saturating_duration_since(since).as_millis();
     time.plus_millis(u64::try_from(elapsed).unwrap_or(u64::MAX))
 }
@@ -183,10 +189,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_estimate_follows_the_monotonic_clock_and_never_goes_back_below_what_was_applied() {
+    fn estimate_follows_monotonic_clock_and_applied_commands() {
         let start = Instant::now();
         let mut clock = LogClock::new(start, 5_000, LogTime::ZERO, 0);
-        clock.change_primary();
+        clock.handle_primary_change();
         assert_eq!(
             clock.read(start + Duration::from_millis(70)),
             LogTime(5_070)
@@ -208,20 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_an_hour_ahead_counts_no_more_once_the_primary_spoke() {
+    fn command_from_primary_overrides_fast_wall_clock() {
         let start = Instant::now();
         let mut clock = LogClock::new(start, 3_700_000, LogTime(100_000), 100_000);
-        clock.change_primary();
+        clock.handle_primary_change();
         assert_eq!(clock.read(start), LogTime(3_700_000));
-        assert_eq!(clock.follower(start), LogTime(100_000));
+        assert_eq!(clock.follower_time(start), LogTime(100_000));
         clock.observe(start, LogTime(101_000), true, None);
         let later = start + Duration::from_secs(7);
         assert_eq!(clock.read(later), LogTime(108_000));
-        assert_eq!(clock.follower(later), LogTime(108_000));
+        assert_eq!(clock.follower_time(later), LogTime(108_000));
         // The new primary's time is behind this key server's extrapolated time.
-        clock.change_primary();
+        clock.handle_primary_change();
         assert_eq!(
-            clock.follower(later),
+            clock.follower_time(later),
             LogTime(108_000),
             "no command from the new primary has been applied yet"
         );
@@ -230,18 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn the_first_command_heard_of_a_primary_is_as_old_as_the_wall_clocks_say_unless_they_cannot_be_right()
-     {
+    fn first_command_from_primary_is_corrected_by_plausible_age() {
         let start = Instant::now();
-        let heard = |age| {
+        let estimate_for_age = |age| {
             let mut clock = LogClock::new(start, 0, LogTime(1_000), 0);
-            clock.change_primary();
+            clock.handle_primary_change();
             clock.observe(start, LogTime(50_000), true, age);
             clock.read(start)
         };
-        assert_eq!(heard(Some(4_000)), LogTime(54_000));
-        assert_eq!(heard(Some(3_600_000)), LogTime(50_000));
-        assert_eq!(heard(None), LogTime(50_000));
+        assert_eq!(estimate_for_age(Some(4_000)), LogTime(54_000));
+        assert_eq!(estimate_for_age(Some(3_600_000)), LogTime(50_000));
+        assert_eq!(estimate_for_age(None), LogTime(50_000));
     }
 
     #[test]
@@ -255,7 +260,7 @@ mod tests {
             clock.observe(start, LogTime(old), false, Some(age));
         }
         assert_eq!(clock.read(start), LogTime(160_000));
-        clock.change_primary();
+        clock.handle_primary_change();
         // After a one-minute partition from the primary, the key server receives all missed
         // commands at once.
         clock.observe(start, LogTime(160_000), true, None);
@@ -266,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_nobody_ran_is_bridged_by_the_wall_clock() {
+    fn downtime_is_measured_by_wall_clock() {
         let start = Instant::now();
         let clock = LogClock::new(start, 90_000, LogTime(50_000), 60_000);
         assert_eq!(clock.read(start), LogTime(80_000));

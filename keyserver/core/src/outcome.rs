@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::CodecError;
 
 /// Format version, stored in the first byte of an encoded outcome.
-const FORMAT: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 
 /// The result of applying a command to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,12 +30,12 @@ pub enum Outcome {
     /// plan it again.
     Superseded,
     /// The command was rejected, and nothing changed.
-    Refused(Refused),
+    Refused(CommandError),
 }
 
 /// The reason why the state machine rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refused {
+pub enum CommandError {
     /// No group has the given ID or name.
     #[error("there is no such group")]
     GroupNotFound,
@@ -72,12 +72,12 @@ pub enum Refused {
 impl Outcome {
     /// Encodes the outcome as the response to a Raft log entry.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        crate::snapshot::encode(FORMAT, self)
+        crate::snapshot::encode(FORMAT_VERSION, self)
     }
 
     /// Decodes the output of [`Self::encode`]. Fails with [`CodecError`] if the format version
     /// differs or the data is corrupt.
-    pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
-        crate::snapshot::decode(FORMAT, octets)
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        crate::snapshot::decode(FORMAT_VERSION, bytes)
     }
 }

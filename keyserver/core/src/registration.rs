@@ -9,16 +9,18 @@ use crds::policy::{
     AntiReplay, Encapsulation, EspEncryption, GroupPolicy, RekeyTransport, SignatureAlgorithm,
 };
 use gikev2::crypto::PeerCertificate;
-use gikev2::responder::{Grant, GrantKeys, Refusal, RegistrationRequest, RekeyKey, RekeyKeyGrant};
+use gikev2::responder::{
+    Grant, GrantKeys, RegistrationRejection, RegistrationRequest, RekeyKey, RekeyKeyGrant,
+};
 use gikev2::wire::{Proposal, ProtocolId, Transform};
 
-use crate::audit::RefusalCause;
-use crate::group_policy::{self, GroupWide};
+use crate::audit::RejectionCause;
+use crate::group_policy::{self, GroupWideParams};
 use crate::identity::MemberIdentity;
 use crate::ike_proposal::ike_proposal;
 use crate::keying_material;
 use crate::log_time::LogTime;
-use crate::outcome::{Outcome, Refused};
+use crate::outcome::{CommandError, Outcome};
 use crate::rekey::signing;
 use crate::state::group::Group;
 use crate::wire_policy;
@@ -32,28 +34,28 @@ pub fn authorise(
     group: &Group,
     identity: &MemberIdentity,
     request: &RegistrationRequest,
-) -> Result<(), RefusalCause> {
+) -> Result<(), RejectionCause> {
     let certificate = request.certificate.as_ref();
-    admits(group, identity, certificate, request.remote.ip())?;
+    check_access(group, identity, certificate, request.remote.ip())?;
     if group.policy.registration.is_gdoi_only() {
-        return Err(RefusalCause::Protocol);
+        return Err(RejectionCause::Protocol);
     }
     let mut accepted = group.policy.registration.proposals.iter();
     if !accepted.any(|proposal| ike_proposal(*proposal) == request.proposal) {
         // The IKE proposal was negotiated because another group on this key server accepts it. That
         // group's weaker algorithms must not give access to this group.
-        return Err(RefusalCause::Proposal);
+        return Err(RejectionCause::Proposal);
     }
     if let Some(capabilities) = &request.capabilities
-        && !covers(capabilities, &group.policy)
+        && !supports_policy(capabilities, &group.policy)
     {
-        return Err(RefusalCause::Capabilities);
+        return Err(RejectionCause::Capabilities);
     }
     if !request.private_extensions {
-        can_be_told(&group.policy)?;
+        check_third_party_compatible(&group.policy)?;
     }
     if group.rekey_sa.is_none() || group.signing_key.is_none() {
-        return Err(RefusalCause::NoKeys);
+        return Err(RejectionCause::NoKeys);
     }
     Ok(())
 }
@@ -64,15 +66,15 @@ pub fn authorise_gdoi(
     identity: &MemberIdentity,
     certificate: Option<&PeerCertificate>,
     address: IpAddr,
-) -> Result<(), RefusalCause> {
+) -> Result<(), RejectionCause> {
     if group.policy.registration.gdoi.is_none() {
-        return Err(RefusalCause::Protocol);
+        return Err(RejectionCause::Protocol);
     }
-    admits(group, identity, certificate, address)
+    check_access(group, identity, certificate, address)
 }
 
 /// Returns whether the member's credentials would also allow a GDOI registration with this group.
-pub fn could_speak_gdoi(
+pub fn is_gdoi_capable(
     group: &Group,
     identity: &MemberIdentity,
     certificate: Option<&PeerCertificate>,
@@ -86,99 +88,103 @@ pub fn could_speak_gdoi(
 
 /// Checks that the group's policy allows the member's identity and source `address`, and that the
 /// member has not been evicted.
-fn admits(
+fn check_access(
     group: &Group,
     identity: &MemberIdentity,
     certificate: Option<&PeerCertificate>,
     address: IpAddr,
-) -> Result<(), RefusalCause> {
+) -> Result<(), RejectionCause> {
     let authorization = &group.policy.authorization;
     // The wildcard address pattern exists for routers with a pre-shared key. It must not admit a
     // member whose certificate contains an IP address.
-    let for_keys = |pattern: &IdentityPattern| {
+    let is_psk_wildcard = |pattern: &IdentityPattern| {
         group.policy.registration.gdoi.is_some()
             && (pattern.kind, pattern.value.as_str()) == (IdentityKind::Address, "*")
     };
-    let named = |kind| {
+    let matches_pattern = |kind| {
         authorization
             .identities
             .iter()
-            .filter(|pattern| certificate.is_none() || !for_keys(pattern))
+            .filter(|pattern| certificate.is_none() || !is_psk_wildcard(pattern))
             .any(|pattern| pattern.matches(kind, identity.value()))
     };
     // A key server with several groups may accept certificates for one group and pre-shared keys
     // for another.
-    let by_key = identity.kind() == Some(IdentityKind::Fqdn) && certificate.is_none();
+    let is_psk_fqdn = identity.kind() == Some(IdentityKind::Fqdn) && certificate.is_none();
     let admitted = authorization.identities.is_empty()
-        || identity.kind().is_some_and(named)
-        || (by_key && named(IdentityKind::FqdnByPreSharedKey));
+        || identity.kind().is_some_and(matches_pattern)
+        || (is_psk_fqdn && matches_pattern(IdentityKind::FqdnByPreSharedKey));
     if !admitted {
-        return Err(RefusalCause::Identity);
+        return Err(RejectionCause::Identity);
     }
     let address = address.to_canonical();
     let networks = &authorization.addresses;
     if !networks.is_empty() && !networks.iter().any(|net| net.contains(&address)) {
-        return Err(RefusalCause::Address);
+        return Err(RejectionCause::Address);
     }
     // Check every name in the certificate, so that a member evicted under one name cannot rejoin
     // under another.
     let evicted = group.members.evicted();
-    let mut names = certificate.into_iter().flat_map(MemberIdentity::all_of);
+    let mut names = certificate
+        .into_iter()
+        .flat_map(MemberIdentity::all_in_certificate);
     if evicted.contains(identity) || names.any(|name| evicted.contains(&name)) {
-        return Err(RefusalCause::Evicted);
+        return Err(RejectionCause::Evicted);
     }
     Ok(())
 }
 
 /// Maps a rejection cause to the error notification that is sent to the member.
-pub fn refusal(cause: RefusalCause) -> Refusal {
+pub fn to_wire_rejection(cause: RejectionCause) -> RegistrationRejection {
     match cause {
-        RefusalCause::Group | RefusalCause::GroupName => Refusal::InvalidGroupId,
-        RefusalCause::Identity | RefusalCause::Address | RefusalCause::Evicted => {
-            Refusal::AuthorizationFailed
+        RejectionCause::GroupNotFound | RejectionCause::NonNumericGroupId => {
+            RegistrationRejection::InvalidGroupId
         }
-        RefusalCause::Proposal
-        | RefusalCause::Protocol
-        | RefusalCause::Rules
-        | RefusalCause::Capabilities
-        | RefusalCause::Encapsulation
-        | RefusalCause::AntiReplay
-        | RefusalCause::RekeyTransport => Refusal::NoProposalChosen,
-        RefusalCause::NoKeys
-        | RefusalCause::TooOften
-        | RefusalCause::NoQuorum
-        | RefusalCause::SenderIds
-        | RefusalCause::Full
-        | RefusalCause::TimedOut
-        | RefusalCause::Internal => Refusal::RegistrationFailed,
+        RejectionCause::Identity | RejectionCause::Address | RejectionCause::Evicted => {
+            RegistrationRejection::AuthorizationFailed
+        }
+        RejectionCause::Proposal
+        | RejectionCause::Protocol
+        | RejectionCause::Rules
+        | RejectionCause::Capabilities
+        | RejectionCause::Encapsulation
+        | RejectionCause::AntiReplay
+        | RejectionCause::RekeyTransport => RegistrationRejection::NoProposalChosen,
+        RejectionCause::NoKeys
+        | RejectionCause::RateLimited
+        | RejectionCause::NoQuorum
+        | RejectionCause::SenderIdsExhausted
+        | RejectionCause::Full
+        | RejectionCause::TimedOut
+        | RejectionCause::Internal => RegistrationRejection::RegistrationFailed,
     }
 }
 
 /// Extracts the registration ID or the rejection cause from the outcome of a `Register` command.
-pub(crate) fn admitted(outcome: &Outcome) -> Result<u64, RefusalCause> {
+pub(crate) fn id_from_outcome(outcome: &Outcome) -> Result<u64, RejectionCause> {
     match outcome {
         Outcome::Registered {
             registration_id, ..
         } => Ok(*registration_id),
-        Outcome::Refused(refused) => Err(cause_of(*refused)),
-        _ => Err(RefusalCause::Internal),
+        Outcome::Refused(error) => Err(to_rejection_cause(*error)),
+        _ => Err(RejectionCause::Internal),
     }
 }
 
 /// Maps an error from the replicated state machine to a registration rejection cause.
-fn cause_of(refused: Refused) -> RefusalCause {
-    match refused {
-        Refused::GroupNotFound => RefusalCause::Group,
-        Refused::NoKeys => RefusalCause::NoKeys,
-        Refused::SenderIdsExhausted => RefusalCause::SenderIds,
-        Refused::GroupFull => RefusalCause::Full,
-        Refused::Evicted => RefusalCause::Evicted,
-        Refused::GroupIdTaken
-        | Refused::GroupIdImmutable
-        | Refused::SigningKeyConflict
-        | Refused::SpiTaken
-        | Refused::Inconsistent
-        | Refused::Overtaken => RefusalCause::Internal,
+fn to_rejection_cause(error: CommandError) -> RejectionCause {
+    match error {
+        CommandError::GroupNotFound => RejectionCause::GroupNotFound,
+        CommandError::NoKeys => RejectionCause::NoKeys,
+        CommandError::SenderIdsExhausted => RejectionCause::SenderIdsExhausted,
+        CommandError::GroupFull => RejectionCause::Full,
+        CommandError::Evicted => RejectionCause::Evicted,
+        CommandError::GroupIdTaken
+        | CommandError::GroupIdImmutable
+        | CommandError::SigningKeyConflict
+        | CommandError::SpiTaken
+        | CommandError::Inconsistent
+        | CommandError::Overtaken => RejectionCause::Internal,
     }
 }
 
@@ -186,7 +192,7 @@ fn cause_of(refused: Refused) -> RefusalCause {
 /// remaining lifetimes.
 ///
 /// Returns `None` if the registration or the group's keys no longer exist.
-pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant> {
+pub fn build_grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant> {
     let member = group
         .members
         .get(registration_id)
@@ -194,10 +200,10 @@ pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant
     let rekey_sa = group.rekey_sa.as_ref()?;
     let signing_key = group.signing_key.as_ref()?;
     let algorithm = signing::algorithm_identifier(signing_key.algorithm);
-    let keys = keying_material::own(&rekey_sa.keying_material);
+    let keys = keying_material::gikev2_keys(&rekey_sa.keying_material);
     let tree = group.tree.tree();
     let path = tree.registration_keys(member.leaf, &keys).ok()?;
-    let mut grant = traffic_grant(group, member.sender_ids.clone(), time);
+    let mut grant = build_traffic_grant(group, member.sender_ids.clone(), time);
     let policy = group_policy::rekey_policy(rekey_sa, &group.policy, time, Some(&algorithm));
     grant.gsa.policies.insert(0, policy);
     grant.keys.rekey = Some(RekeyKeyGrant {
@@ -213,24 +219,24 @@ pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant
 
 /// Builds a registration response with the policy and traffic keys at `time`, but without a Rekey
 /// SA. The registration ID is 0, which means unassigned.
-pub(crate) fn traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) -> Grant {
-    let keys = group_policy::current_and_staged(&group.associations, time);
+pub(crate) fn build_traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) -> Grant {
+    let keys = group_policy::current_and_staged_keys(&group.associations, time);
     let policies = keys
         .iter()
         .map(|entry| group_policy::data_policy(entry, time))
         .collect();
-    let group_wide = group_policy::group_wide(&GroupWide {
+    let group_wide = group_policy::group_wide_policy(&GroupWideParams {
         policy: &group.policy,
         revision: group.policy_revision,
         transport: &group.policy.rekey.transport,
         associations: &group.associations,
         pseudotime_ms: group.pseudotime_ms(time),
-        sender: !sender_ids.is_empty(),
-        complete: true,
+        assigns_sender_ids: !sender_ids.is_empty(),
+        include_access_list: true,
         next_signing_key: group.announced_signing_key(),
     });
     Grant {
-        gsa: group_policy::payload(policies, group_wide),
+        gsa: group_policy::gsa_payload(policies, group_wide),
         keys: GrantKeys {
             data: keys
                 .iter()
@@ -245,65 +251,71 @@ pub(crate) fn traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) 
 
 /// Checks that standard G-IKEv2 can express the policy without getvpn's private attributes.
 /// Otherwise a third-party member would register and then send packets that all other members drop.
-fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
+fn check_third_party_compatible(policy: &GroupPolicy) -> Result<(), RejectionCause> {
     let associations = || policy.security_associations.iter();
     if associations().any(|it| it.encapsulation != Encapsulation::Raw) {
-        return Err(RefusalCause::Encapsulation);
+        return Err(RejectionCause::Encapsulation);
     }
     if associations().any(|it| matches!(it.anti_replay, AntiReplay::TimeBased { .. })) {
-        return Err(RefusalCause::AntiReplay);
+        return Err(RejectionCause::AntiReplay);
     }
     if !associations().all(wire_policy::has_exact_selectors) {
-        return Err(RefusalCause::Rules);
+        return Err(RejectionCause::Rules);
     }
     match policy.rekey.transport {
         RekeyTransport::Multicast { .. } => Ok(()),
-        RekeyTransport::Unicast => Err(RefusalCause::RekeyTransport),
+        RekeyTransport::Unicast => Err(RejectionCause::RekeyTransport),
     }
 }
 
 /// Returns whether a member's capabilities (SAg, RFC 9838 §4.3) support the group's policy. One set
 /// of proposals with the same number must include the cipher of every data SA and the algorithms of
 /// the Rekey SA.
-fn covers(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
+fn supports_policy(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
     let numbers: BTreeSet<u8> = capabilities.iter().map(|it| it.number).collect();
     numbers.into_iter().any(|number| {
-        let of = |protocol| {
+        let proposals_for = |protocol| {
             capabilities
                 .iter()
                 .filter(move |proposal| proposal.number == number && proposal.protocol == protocol)
         };
-        let ciphers = policy.security_associations.iter().all(|association| {
-            of(ProtocolId::ESP).any(|proposal| can_encrypt(proposal, association.encryption))
+        let supports_ciphers = policy.security_associations.iter().all(|association| {
+            proposals_for(ProtocolId::ESP)
+                .any(|proposal| can_encrypt(proposal, association.encryption))
         });
         // A member that sends no GIKE_UPDATE proposal does not restrict the rekey algorithms.
-        let mut rekey = of(ProtocolId::GIKE_UPDATE).peekable();
-        ciphers && (rekey.peek().is_none() || rekey.any(|it| can_rekey(it, policy.rekey.signature)))
+        let mut rekey = proposals_for(ProtocolId::GIKE_UPDATE).peekable();
+        supports_ciphers
+            && (rekey.peek().is_none() || rekey.any(|it| can_rekey(it, policy.rekey.signature)))
     })
 }
 
 fn can_encrypt(proposal: &Proposal, encryption: EspEncryption) -> bool {
-    let [cipher, numbers] = wire_policy::data_transforms(encryption);
-    has(proposal, &cipher) && allows(proposal, &numbers)
+    let [cipher, sequence_numbers] = wire_policy::data_transforms(encryption);
+    has_transform(proposal, &cipher) && allows_transform(proposal, &sequence_numbers)
 }
 
 fn can_rekey(proposal: &Proposal, signature: SignatureAlgorithm) -> bool {
     let signature = signing::algorithm_identifier(signature);
     let [cipher, key_wrap] = group_policy::rekey_transforms();
-    has(proposal, &key_wrap)
-        && allows(proposal, &cipher)
-        && allows(proposal, &Transform::digital_signature(&signature))
+    has_transform(proposal, &key_wrap)
+        && allows_transform(proposal, &cipher)
+        && allows_transform(proposal, &Transform::digital_signature(&signature))
 }
 
 /// Returns whether the proposal lists the `required` transform.
-fn has(proposal: &Proposal, wanted: &Transform) -> bool {
+fn has_transform(proposal: &Proposal, required: &Transform) -> bool {
     proposal
-        .of_type(wanted.transform_type)
-        .any(|transform| transform == wanted)
+        .transforms_of_type(required.transform_type)
+        .any(|transform| transform == required)
 }
 
 /// Returns whether the proposal lists the `required` transform, or imposes no restriction because
 /// it lists no transform of that type.
-fn allows(proposal: &Proposal, wanted: &Transform) -> bool {
-    proposal.of_type(wanted.transform_type).next().is_none() || has(proposal, wanted)
+fn allows_transform(proposal: &Proposal, required: &Transform) -> bool {
+    proposal
+        .transforms_of_type(required.transform_type)
+        .next()
+        .is_none()
+        || has_transform(proposal, required)
 }

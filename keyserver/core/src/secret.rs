@@ -17,15 +17,15 @@ pub struct SecretBytes(Zeroizing<Vec<u8>>);
 
 impl SecretBytes {
     /// Takes ownership of `bytes`.
-    pub fn new(octets: Vec<u8>) -> Self {
-        Self(Zeroizing::new(octets))
+    pub fn new(bytes: Vec<u8>) -> Self {
+        Self(Zeroizing::new(bytes))
     }
 
     /// Generates `length` random bytes.
     pub fn random(length: usize, entropy: &mut dyn gikev2::Entropy) -> Self {
-        let mut octets = vec![0; length];
-        entropy.fill(&mut octets);
-        Self::new(octets)
+        let mut bytes = vec![0; length];
+        entropy.fill(&mut bytes);
+        Self::new(bytes)
     }
 
     /// Returns the secret bytes. The caller must not keep a copy that outlives the secret.
@@ -77,15 +77,15 @@ impl serde::de::Visitor<'_> for Visitor {
     type Value = SecretBytes;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("octets")
+        formatter.write_str("bytes")
     }
 
-    fn visit_bytes<E: serde::de::Error>(self, octets: &[u8]) -> Result<SecretBytes, E> {
-        Ok(SecretBytes::new(octets.to_vec()))
+    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<SecretBytes, E> {
+        Ok(SecretBytes::new(bytes.to_vec()))
     }
 
-    fn visit_byte_buf<E: serde::de::Error>(self, octets: Vec<u8>) -> Result<SecretBytes, E> {
-        Ok(SecretBytes::new(octets))
+    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<SecretBytes, E> {
+        Ok(SecretBytes::new(bytes))
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_textual_form_shows_no_content() {
+    fn debug_output_hides_content() {
         assert_eq!(
             format!("{:?}", SecretBytes::new(b"key".to_vec())),
             "SecretBytes(3 bytes)"

@@ -33,21 +33,21 @@ use std::time::Instant;
 use gikev2::responder::Responder;
 use gikev2::{Entropy, Transmit};
 
-pub use self::admin::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
+pub use self::admin::{AdminError, AdminRequest, AdminResponse, AdminTicket};
 pub use self::lost_evictions::Eviction;
 pub use self::proposals::Proposal;
 
-use self::admin::AdminDesk;
-use self::certificates::CertificateEnds;
+use self::admin::AdminRequests;
+use self::certificates::CertificateExpiries;
 use self::changes::GroupWork;
-use self::gdoi::Gdoi;
+use self::gdoi::GdoiServer;
 use self::ike::Registrations;
 use self::lost_evictions::LostEvictions;
-use self::proposals::Proposals;
-use self::reset::Reset;
-use self::time::{Doubts, UnixClock};
-use self::timers::Agenda;
-use self::without_quorum::Emergency;
+use self::proposals::ProposalQueue;
+use self::reset::KeyReset;
+use self::time::{ClockResyncs, UnixClock};
+use self::timers::GroupTimers;
+use self::without_quorum::DegradedMode;
 use crate::audit::AuditEvent;
 use crate::log_time::{LogClock, TICK_INTERVAL};
 use crate::state::State;
@@ -65,50 +65,50 @@ pub struct Config {
     /// Maximum size of one GSA_REKEY datagram in bytes.
     pub fragment_size: usize,
     /// Whether a member is removed when the certificate that it registered with expires.
-    pub ends_with_certificate: bool,
+    pub enforce_certificate_expiry: bool,
     pub responder: gikev2::responder::Config,
 }
 
 pub struct KeyServer {
-    own: OwnAddress,
+    endpoint: LocalEndpoint,
     responder: Responder,
     /// The GDOI responder and its pending registrations, if this key server serves GDOI.
-    gdoi: Option<Gdoi>,
+    gdoi: Option<GdoiServer>,
     state: State,
     clock: LogClock,
-    unix: UnixClock,
-    doubts: Doubts,
+    unix_clock: UnixClock,
+    clock_resyncs: ClockResyncs,
     role: Role,
     term: u64,
     /// Whether the local state is known not to come from a stale snapshot. See
     /// [`Self::is_current`].
-    current: bool,
-    reset: Option<Reset>,
+    state_is_current: bool,
+    reset: Option<KeyReset>,
     lost_evictions: LostEvictions,
     applied_index: u64,
     /// Highest log index that all other reachable key servers are known to have.
-    replicated: u64,
+    replicated_index: u64,
     applied_at: Instant,
     /// Creation time of the latest applied command that this key server proposed. This is the last
     /// time update that the other key servers got from it.
-    spoke_at: Instant,
+    last_own_command_at: Instant,
     /// Name of the key server that proposed the last applied command. Commands replayed before the
     /// first role update are ignored.
     last_proposer: Option<String>,
-    proposals: Proposals,
+    proposals: ProposalQueue,
     registrations: Registrations,
-    emergency: Emergency,
-    desk: AdminDesk,
+    degraded: DegradedMode,
+    admin_requests: AdminRequests,
     work: BTreeMap<u32, GroupWork>,
-    agenda: Agenda,
+    timers: GroupTimers,
     acknowledged_at: BTreeMap<u64, u64>,
-    certificate_ends: CertificateEnds,
+    certificate_expiries: CertificateExpiries,
     transmits: VecDeque<Transmit>,
     audit: VecDeque<AuditEvent>,
 }
 
 /// Name, addresses and datagram size limit of this key server.
-struct OwnAddress {
+struct LocalEndpoint {
     name: String,
     addresses: Vec<IpAddr>,
     port: u16,
@@ -126,7 +126,7 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> Self {
         let mut server = Self {
-            own: OwnAddress {
+            endpoint: LocalEndpoint {
                 name: config.name,
                 addresses: config.addresses,
                 port: config.port,
@@ -135,31 +135,31 @@ impl KeyServer {
             responder: Responder::new(config.responder, now, entropy),
             gdoi: None,
             clock: LogClock::new(now, unix_ms, state.time(), state.unix_ms()),
-            unix: UnixClock::new(now, unix_ms),
-            doubts: Doubts::default(),
+            unix_clock: UnixClock::new(now, unix_ms),
+            clock_resyncs: ClockResyncs::default(),
             state,
             role: Role::NoQuorum,
             term: 0,
-            current: false,
+            state_is_current: false,
             reset: None,
             lost_evictions: LostEvictions::default(),
             applied_index: 0,
-            replicated: 0,
+            replicated_index: 0,
             applied_at: now,
-            spoke_at: now,
+            last_own_command_at: now,
             last_proposer: None,
-            proposals: Proposals::default(),
+            proposals: ProposalQueue::default(),
             registrations: Registrations::default(),
-            emergency: Emergency::new(now),
-            desk: AdminDesk::default(),
+            degraded: DegradedMode::new(now),
+            admin_requests: AdminRequests::default(),
             work: BTreeMap::new(),
-            agenda: Agenda::default(),
+            timers: GroupTimers::default(),
             acknowledged_at: BTreeMap::new(),
-            certificate_ends: CertificateEnds::new(config.ends_with_certificate),
+            certificate_expiries: CertificateExpiries::new(config.enforce_certificate_expiry),
             transmits: VecDeque::new(),
             audit: VecDeque::new(),
         };
-        server.follow_policies();
+        server.update_admission();
         server
     }
 
@@ -188,12 +188,12 @@ impl KeyServer {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        self.unix = UnixClock::new(now, unix_ms);
+        self.unix_clock = UnixClock::new(now, unix_ms);
         if self.handle_acknowledgement(now, local, remote, datagram) {
             self.advance(now, entropy);
             return;
         }
-        if self.handle_time_question(now, local, remote, datagram) {
+        if self.handle_time_query(now, local, remote, datagram) {
             return;
         }
         if self.handle_gdoi_datagram(now, local, remote, datagram, entropy) {
@@ -212,7 +212,7 @@ impl KeyServer {
         self.handle_gdoi_timeout(now, entropy);
         self.expire_registrations(now, entropy);
         self.proposals.handle_timeout(now);
-        self.notice_lost_quorum(now);
+        self.report_lost_quorum(now);
         self.advance(now, entropy);
     }
 
@@ -232,10 +232,10 @@ impl KeyServer {
 
     /// Returns when [`Self::handle_timeout`] must be called next, with the name of the timer.
     pub fn poll_timeout(&self, now: Instant) -> Option<(Instant, &'static str)> {
-        let leads = self.role == Role::Primary;
-        let ticks = leads && !self.proposals.has_tick();
-        let tick = ticks.then(|| (self.spoke_at + TICK_INTERVAL, "tick"));
-        let certificates = self.certificate_due(now);
+        let is_primary = self.role == Role::Primary;
+        let needs_tick = is_primary && !self.proposals.has_tick();
+        let tick = needs_tick.then(|| (self.last_own_command_at + TICK_INTERVAL, "tick"));
+        let certificates = self.next_certificate_check(now);
         [
             self.responder.poll_timeout(),
             (self.gdoi.as_ref()).and_then(|gdoi| gdoi.responder.poll_timeout()),
@@ -243,9 +243,9 @@ impl KeyServer {
             self.registrations
                 .poll_timeout()
                 .map(|due| (due, "registration")),
-            self.next_change(now).map(|due| (due, "rekey")),
-            self.next_delivery().map(|due| (due, "delivery")),
-            self.emergency.poll_timeout().map(|due| (due, "quorum")),
+            self.next_change_time(now).map(|due| (due, "rekey")),
+            self.next_delivery_time().map(|due| (due, "delivery")),
+            self.degraded.poll_timeout().map(|due| (due, "quorum")),
             certificates.map(|due| (due, "certificates")),
             (self.reset.as_ref()).and_then(|reset| Some((reset.retry_at?, "reset"))),
             tick,
@@ -258,25 +258,25 @@ impl KeyServer {
     /// Runs all pending work that the last event may have unblocked.
     fn advance(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.confirm_state(now, entropy);
-        if !self.has_primary() {
+        if !self.is_clock_synced() {
             return;
         }
         if self.role == Role::Primary {
             self.continue_reset(now, entropy);
         }
-        let mut groups = self.agenda.take(now, &self.state);
+        let mut groups = self.timers.take_due(now, &self.state);
         if self.reset.is_some() {
             groups.clear();
         }
         self.prepare_for_lost_quorum(now, &groups, entropy);
-        self.repeat_lost_evictions(now, entropy);
+        self.reapply_lost_evictions(now, entropy);
         if self.role != Role::Primary {
             return;
         }
-        self.exclude_expired(now, entropy);
+        self.remove_expired_members(now, entropy);
         self.start_changes(now, &groups, entropy);
-        self.deliver(now, entropy);
-        self.tick(now, entropy);
+        self.deliver_rekeys(now, entropy);
+        self.tick_if_idle(now, entropy);
     }
 
     /// Returns the name of a group, or its ID as a string if the group does not exist.

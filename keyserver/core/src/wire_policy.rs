@@ -13,7 +13,7 @@ use gikev2::wire::{
 };
 use ipnet::IpNet;
 
-use crate::state::traffic_key::{Associations, permits};
+use crate::state::traffic_key::{Associations, permit_rules};
 
 /// Returns the cipher and sequence number transforms of a data SA. Sequence numbers have the
 /// "unspecified" type because several senders share the SA (RFC 9838 §2.6).
@@ -47,7 +47,7 @@ pub fn selectors(
     policy: &SecurityAssociationPolicy,
     family: u8,
 ) -> (TrafficSelector, TrafficSelector) {
-    let permits: Vec<&Rule> = permits(policy, family).collect();
+    let permits: Vec<&Rule> = permit_rules(policy, family).collect();
     if let [rule] = permits.as_slice() {
         let protocol = rule.protocol.unwrap_or(0);
         return (
@@ -55,12 +55,12 @@ pub fn selectors(
             selector(protocol, &rule.destination, &rule.destination_ports),
         );
     }
-    let side = |networks: &mut dyn Iterator<Item = &IpNet>| {
-        TrafficSelector::addresses(covering(networks, family))
+    let covering_selector = |networks: &mut dyn Iterator<Item = &IpNet>| {
+        TrafficSelector::from_addresses(covering_range(networks, family))
     };
     (
-        side(&mut permits.iter().map(|rule| &rule.source)),
-        side(&mut permits.iter().map(|rule| &rule.destination)),
+        covering_selector(&mut permits.iter().map(|rule| &rule.source)),
+        covering_selector(&mut permits.iter().map(|rule| &rule.destination)),
     )
 }
 
@@ -70,7 +70,7 @@ pub fn selectors(
 /// drop such packets unless they match a rule.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
-        let mut permits = permits(policy, family);
+        let mut permits = permit_rules(policy, family);
         let one_range =
             |rule: &Rule| rule.source_ports.len() <= 1 && rule.destination_ports.len() <= 1;
         permits.next().is_none_or(one_range) && permits.next().is_none()
@@ -85,7 +85,7 @@ pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessL
     let mut entries = Vec::new();
     for association in ordered {
         let number = associations
-            .continuing(association)
+            .find_compatible(association)
             .map(|known| known.number);
         for rule in &association.rules {
             let action = match (rule.action, number) {
@@ -93,14 +93,14 @@ pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessL
                 (Action::Permit, Some(association)) => AccessAction::Permit { association },
                 (Action::Permit, None) => continue,
             };
-            entries.extend(entries_of(rule, action));
+            entries.extend(access_entries(rule, action));
         }
     }
     AccessList { entries }
 }
 
 /// Returns one access list entry for each pair of source and destination port ranges in `rule`.
-fn entries_of(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessEntry> + '_ {
+fn access_entries(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessEntry> + '_ {
     port_ranges(&rule.source_ports)
         .into_iter()
         .flat_map(move |source_ports| {
@@ -109,8 +109,8 @@ fn entries_of(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessE
                 .map(move |destination_ports| AccessEntry {
                     action,
                     protocol: rule.protocol.unwrap_or(0),
-                    source: AddressRange::network(rule.source),
-                    destination: AddressRange::network(rule.destination),
+                    source: AddressRange::from_network(rule.source),
+                    destination: AddressRange::from_network(rule.destination),
                     source_ports,
                     destination_ports,
                 })
@@ -134,18 +134,18 @@ fn selector(protocol: u8, network: &IpNet, ports: &[(u16, u16)]) -> TrafficSelec
     TrafficSelector {
         protocol,
         ports: covering.unwrap_or(PortRange::ANY),
-        addresses: AddressRange::network(*network),
+        addresses: AddressRange::from_network(*network),
     }
 }
 
-fn covering(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRange {
+fn covering_range(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRange {
     let any = if family == 4 {
         AddressRange::ANY_V4
     } else {
         AddressRange::ANY_V6
     };
     networks
-        .map(|network| AddressRange::network(*network))
+        .map(|network| AddressRange::from_network(*network))
         .reduce(|a, b| {
             AddressRange::new(a.start().min(b.start()), a.end().max(b.end())).unwrap_or(any)
         })
@@ -153,7 +153,7 @@ fn covering(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRa
 }
 
 /// Returns the unspecified address of IP version `family`.
-pub fn unspecified(family: u8) -> IpAddr {
+pub fn unspecified_address(family: u8) -> IpAddr {
     if family == 4 {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED)
     } else {
@@ -163,16 +163,18 @@ pub fn unspecified(family: u8) -> IpAddr {
 
 /// Returns how many milliseconds after its creation a rekey may still be sent over `transport`.
 /// This is twice the time for all retransmissions, because a new primary restarts the delivery.
-pub fn span_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
-    let repetitions = u32::from(policy.retransmit_attempts);
-    let once = match transport {
+pub fn rekey_span_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
+    let retransmissions = u32::from(policy.retransmit_attempts);
+    let delivery_ms = match transport {
         RekeyTransport::Unicast => {
-            let attempts = repetitions.saturating_add(1);
+            let attempts = retransmissions.saturating_add(1);
             policy.acknowledgement_timeout_ms.saturating_mul(attempts)
         }
-        RekeyTransport::Multicast { .. } => policy.retransmit_period_ms.saturating_mul(repetitions),
+        RekeyTransport::Multicast { .. } => {
+            policy.retransmit_period_ms.saturating_mul(retransmissions)
+        }
     };
-    once.saturating_mul(2)
+    delivery_ms.saturating_mul(2)
 }
 
 #[cfg(test)]
@@ -205,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_permit_gives_its_own_selectors_and_several_a_range_that_covers_them() {
+    fn selectors_match_single_permit_rule_or_cover_several() {
         let denied = rule(Action::Deny, "10.9.0.0/16", &[]);
         let single = association(
             "a",
@@ -218,7 +220,7 @@ mod tests {
         let (source, destination) = selectors(&single, 4);
         assert_eq!(
             source.addresses,
-            AddressRange::network("10.1.0.0/16".parse().expect("a network"))
+            AddressRange::from_network("10.1.0.0/16".parse().expect("a network"))
         );
         assert_eq!(
             (destination.protocol, destination.ports),
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_on_an_sa_of_several_senders_are_unspecified_ones_of_32_bits() {
+    fn data_sa_uses_unspecified_32_bit_sequence_numbers() {
         for encryption in [
             EspEncryption::Aes256Gcm,
             EspEncryption::Aes128Gcm,
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn families_do_not_mix() {
+    fn selectors_use_only_rules_of_requested_family() {
         let both = association(
             "a",
             1,
@@ -273,6 +275,6 @@ mod tests {
     fn each_pair_of_port_ranges_is_an_entry() {
         let mut several = rule(Action::Permit, "10.1.0.0/16", &[(1, 2), (3, 4)]);
         several.source_ports = vec![(10, 20), (30, 40), (50, 60)];
-        assert_eq!(entries_of(&several, AccessAction::Deny).count(), 6);
+        assert_eq!(access_entries(&several, AccessAction::Deny).count(), 6);
     }
 }

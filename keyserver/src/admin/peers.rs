@@ -5,33 +5,36 @@ use std::time::Duration;
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
-use super::response::{Answer, Refusal, refuse};
+use super::response::{ApiError, ApiResult, api_error};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
 /// Maximum time to wait for a newly elected leader to confirm its leadership.
-const CONFIRMATION: Duration = Duration::from_secs(1);
+const LEADERSHIP_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> Answer<()> {
-    let links = runner.ask(|_, links| links.clone()).await?;
+pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<()> {
+    let links = runner.call(|_, links| links.clone()).await?;
     links.check_primary()?;
-    links.hand_over().await.ok_or_else(nobody_takes_over)?;
+    links
+        .transfer_leadership()
+        .await
+        .ok_or_else(no_successor_error)?;
     Ok(Json(()))
 }
 
 pub(super) async fn remove_peer(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
-) -> Answer<()> {
-    let mut links = runner.ask(|_, links| links.clone()).await?;
+) -> ApiResult<()> {
+    let mut links = runner.call(|_, links| links.clone()).await?;
     // This node may have just taken over from the key server being removed, so wait until its
     // leadership is confirmed.
     if links.raft.is_leader() {
-        let proven = links
+        let confirmed = links
             .role
             .wait_for(|role| matches!(role, Role::Primary { .. }));
         // Ignore a timeout here, because `check_primary` below returns the error.
-        let _ = tokio::time::timeout(CONFIRMATION, proven).await;
+        let _ = tokio::time::timeout(LEADERSHIP_CONFIRMATION_TIMEOUT, confirmed).await;
     }
     links.check_primary()?;
     let error = match links.remove_peer(&name).await {
@@ -44,9 +47,9 @@ pub(super) async fn remove_peer(
     let code = match &error {
         // The leader cannot remove itself. Transfer leadership and redirect the client to the new
         // primary.
-        RemovalError::Leads(_) => {
-            let next = links.hand_over().await;
-            let next = next.ok_or_else(nobody_takes_over)?;
+        RemovalError::IsLeader(_) => {
+            let next = links.transfer_leadership().await;
+            let next = next.ok_or_else(no_successor_error)?;
             let message = format!(
                 "{name} was the leader and transferred leadership to {}; send the removal request there",
                 next.name
@@ -59,13 +62,13 @@ pub(super) async fn remove_peer(
             .into());
         }
         RemovalError::NotPrimary => ErrorCode::NotPrimary,
-        RemovalError::Unknown(_) => ErrorCode::PeerNotFound,
+        RemovalError::NotFound(_) => ErrorCode::PeerNotFound,
         RemovalError::Unfinished(_) => ErrorCode::Unknown,
     };
-    Err(refuse(code, error.to_string()))
+    Err(api_error(code, error.to_string()))
 }
 
-fn nobody_takes_over() -> Refusal {
+fn no_successor_error() -> ApiError {
     let message = "no other key server could take over; this one stays primary";
-    refuse(ErrorCode::NoQuorum, message)
+    api_error(ErrorCode::NoQuorum, message)
 }

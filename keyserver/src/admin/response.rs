@@ -7,9 +7,9 @@ use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
 /// An error response of the admin API.
-pub(super) struct Refusal(ErrorBody);
+pub(super) struct ApiError(ErrorBody);
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.http_status())
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -19,25 +19,25 @@ impl IntoResponse for Refusal {
     }
 }
 
-impl From<ErrorBody> for Refusal {
+impl From<ErrorBody> for ApiError {
     fn from(body: ErrorBody) -> Self {
         Self(body)
     }
 }
 
-pub(super) fn refuse(code: ErrorCode, message: impl Into<String>) -> Refusal {
-    Refusal(ErrorBody {
+pub(super) fn api_error(code: ErrorCode, message: impl Into<String>) -> ApiError {
+    ApiError(ErrorBody {
         code,
         message: message.into(),
         primary: None,
     })
 }
 
-pub(super) type Answer<T> = Result<Json<T>, Refusal>;
+pub(super) type ApiResult<T> = Result<Json<T>, ApiError>;
 
-pub(super) type Body<T> = Result<Json<T>, JsonRejection>;
+pub(super) type JsonBody<T> = Result<Json<T>, JsonRejection>;
 
-pub(super) fn body<T>(body: Body<T>) -> Result<T, Refusal> {
+pub(super) fn extract_body<T>(body: JsonBody<T>) -> Result<T, ApiError> {
     body.map(|Json(body)| body)
-        .map_err(|error| refuse(ErrorCode::BadRequest, error.body_text()))
+        .map_err(|error| api_error(ErrorCode::BadRequest, error.body_text()))
 }

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use runtime::https::{Endpoint, LONGEST_PAUSE};
+use runtime::https::{DEFAULT_IDLE_TIMEOUT, Endpoint};
 use tokio::net::TcpListener;
 
 /// Connection limits of the admin API. They can be low because requests are short and the wait for
 /// a Raft commit is bounded.
 pub const ENDPOINT: Endpoint = Endpoint {
     name: "admin",
-    most_connections: 64,
-    longest_pause: LONGEST_PAUSE,
-    longest_connection: Duration::from_secs(60),
+    max_connections: 64,
+    idle_timeout: DEFAULT_IDLE_TIMEOUT,
+    max_connection_age: Duration::from_secs(60),
 };
 
 /// Failure to bind the admin API listener.

@@ -10,31 +10,31 @@ use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
 use gikev2::crypto::certificate;
 use runtime::https::Caller;
-use runtime::tell;
+use runtime::log_event;
 
-use super::response::refuse;
-use crate::config::Access;
+use super::response::api_error;
+use crate::config::AccessRules;
 use crate::messages;
 
 /// Maximum number of characters of a client-supplied value in the audit log.
-const LONGEST: usize = 256;
+const MAX_FIELD_CHARS: usize = 256;
 
 /// Response extension that holds the `object` field of the audit log, such as the name of the
 /// evicted member.
 #[derive(Clone)]
-struct Object(String);
+struct AuditObject(String);
 
 /// Attaches the request's target object to the response, for the audit log.
-pub(super) fn about(object: impl Into<String>, answer: impl IntoResponse) -> Response {
-    let mut response = answer.into_response();
-    response.extensions_mut().insert(Object(object.into()));
+pub(super) fn with_audit_object(object: impl Into<String>, result: impl IntoResponse) -> Response {
+    let mut response = result.into_response();
+    response.extensions_mut().insert(AuditObject(object.into()));
     response
 }
 
 /// Rejects mutating requests from read-only clients and writes every mutating request to the audit
 /// log.
-pub(super) async fn follow(
-    State(access): State<Arc<Access>>,
+pub(super) async fn authorize_and_audit(
+    State(access): State<Arc<AccessRules>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -46,25 +46,30 @@ pub(super) async fn follow(
     let subject = caller
         .as_ref()
         .and_then(|caller| certificate::subject(caller.certificate.as_ref()?).ok());
-    let asked = format!("{} {}", request.method(), request.uri().path());
+    let request_line = format!("{} {}", request.method(), request.uri().path());
     // Use a separate task so that the request is logged even if the client disconnects before the
     // response.
-    let answered = tokio::spawn(async move {
-        let response = match refusal(&access, subject.as_deref()) {
-            Some(refusal) => refuse(ErrorCode::Forbidden, refusal).into_response(),
+    let task = tokio::spawn(async move {
+        let response = match denial_reason(&access, subject.as_deref()) {
+            Some(reason) => api_error(ErrorCode::Forbidden, reason).into_response(),
             None => next.run(request).await,
         };
-        write(caller.as_ref(), subject.as_deref(), &asked, &response);
+        log_request(
+            caller.as_ref(),
+            subject.as_deref(),
+            &request_line,
+            &response,
+        );
         response
     });
-    answered.await.unwrap_or_else(|error| {
-        refuse(ErrorCode::Internal, format!("the request failed: {error}")).into_response()
+    task.await.unwrap_or_else(|error| {
+        api_error(ErrorCode::Internal, format!("the request failed: {error}")).into_response()
     })
 }
 
 /// Returns the reason to deny write access, or `None` if the client is an administrator. A client
 /// without a parsable certificate subject is denied.
-fn refusal(access: &Access, subject: Option<&str>) -> Option<String> {
+fn denial_reason(access: &AccessRules, subject: Option<&str>) -> Option<String> {
     let Some(subject) = subject else {
         return Some("the subject of the client's certificate cannot be read".to_owned());
     };
@@ -75,9 +80,16 @@ fn refusal(access: &Access, subject: Option<&str>) -> Option<String> {
     })
 }
 
-fn write(caller: Option<&Caller>, subject: Option<&str>, asked: &str, response: &Response) {
+fn log_request(
+    caller: Option<&Caller>,
+    subject: Option<&str>,
+    request_line: &str,
+    response: &Response,
+) {
     let extensions = response.extensions();
-    let object = extensions.get::<Object>().map(|object| cut(&object.0));
+    let object = extensions
+        .get::<AuditObject>()
+        .map(|object| truncate(&object.0));
     let object = object.filter(|object| !object.is_empty());
     let error = extensions.get::<ErrorBody>();
     let result = match error {
@@ -87,27 +99,30 @@ fn write(caller: Option<&Caller>, subject: Option<&str>, asked: &str, response: 
     };
     // Log client-supplied values as strings rather than through `Display`, so that line breaks and
     // other control characters are escaped.
-    tell!(
+    log_event!(
         &messages::ADMIN_REQUEST,
         subject,
         peer = caller.map(|caller| caller.address.to_string()),
-        request = cut(asked),
-        group = group(asked),
+        request = truncate(request_line),
+        group = parse_group_name(request_line),
         object,
         result,
-        why = error.map(|error| cut(&error.message)),
+        why = error.map(|error| truncate(&error.message)),
     );
 }
 
 /// Extracts the group name from a `METHOD /v1/groups/NAME` request line.
-fn group(asked: &str) -> Option<&str> {
-    let (_, group) = asked.split_once(" /v1/groups/")?;
-    group.split('/').next().filter(|name| name.len() <= LONGEST)
+fn parse_group_name(request_line: &str) -> Option<&str> {
+    let (_, group) = request_line.split_once(" /v1/groups/")?;
+    group
+        .split('/')
+        .next()
+        .filter(|name| name.len() <= MAX_FIELD_CHARS)
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     let mut characters = text.chars();
-    let mut start: String = characters.by_ref().take(LONGEST).collect();
+    let mut start: String = characters.by_ref().take(MAX_FIELD_CHARS).collect();
     if characters.next().is_some() {
         start.push('…');
     }

@@ -4,11 +4,11 @@ use crds::identity::{IdentityKind, IdentityPattern};
 
 /// Subject attribute that makes a client read-only, unless the client is listed as an
 /// administrator.
-const READERS_UNIT: &str = "ou=readers";
+const READERS_OU: &str = "ou=readers";
 
 /// Access rules of the admin API, as certificate subject patterns in RFC 4514 format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Access {
+pub struct AccessRules {
     /// Clients that may only read. Case, spaces and the order of the attributes do not matter.
     pub readers: Vec<String>,
     /// Clients that may make changes. If the list is not empty, all other clients are read-only.
@@ -16,14 +16,18 @@ pub struct Access {
     pub administrators: Vec<String>,
 }
 
-impl Access {
+impl AccessRules {
     /// Returns whether the client with this subject may make changes and export keys.
     pub fn is_administrator(&self, subject: &str) -> bool {
-        if self.readers.iter().any(|reader| resembles(reader, subject)) {
+        if self
+            .readers
+            .iter()
+            .any(|reader| matches_loosely(reader, subject))
+        {
             return false;
         }
         match self.administrators.as_slice() {
-            [] => !attributes(subject).iter().any(|it| it == READERS_UNIT),
+            [] => !attributes(subject).iter().any(|it| it == READERS_OU),
             listed => listed.iter().any(|pattern| matches(pattern, subject)),
         }
     }
@@ -37,17 +41,17 @@ fn matches(pattern: &str, subject: &str) -> bool {
 
 /// Returns whether `subject` matches `pattern` in any order and case. OpenSSL shows the attributes
 /// in the opposite order of RFC 4514.
-fn resembles(pattern: &str, subject: &str) -> bool {
-    let (wanted, mut given) = (attributes(pattern), attributes(subject));
-    let is_given = |wanted: &String| given.iter().any(|given| matches(wanted, given));
-    if wanted.len() == given.len() && wanted.iter().all(is_given) {
+fn matches_loosely(pattern: &str, subject: &str) -> bool {
+    let (expected, mut actual) = (attributes(pattern), attributes(subject));
+    let is_present = |expected: &String| actual.iter().any(|actual| matches(expected, actual));
+    if expected.len() == actual.len() && expected.iter().all(is_present) {
         return true;
     }
     // A `*` may also match several attributes.
-    let forwards = given.join(",");
-    given.reverse();
-    let loose = wanted.join(",");
-    matches(pattern, subject) || matches(&loose, &forwards) || matches(&loose, &given.join(","))
+    let forwards = actual.join(",");
+    actual.reverse();
+    let loose = expected.join(",");
+    matches(pattern, subject) || matches(&loose, &forwards) || matches(&loose, &actual.join(","))
 }
 
 /// Splits a subject into `type=value`, in lower case. Values never contain an unescaped `,` or `+`.
@@ -69,9 +73,9 @@ fn attributes(subject: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn access(readers: &[&str], administrators: &[&str]) -> Access {
+    fn access(readers: &[&str], administrators: &[&str]) -> AccessRules {
         let owned = |all: &[&str]| all.iter().map(|&it| it.to_owned()).collect();
-        Access {
+        AccessRules {
             readers: owned(readers),
             administrators: owned(administrators),
         }
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_list_of_administrators_everybody_else_is_a_reader() {
+    fn unlisted_clients_are_read_only_when_administrators_are_set() {
         let access = access(&["CN=intern,OU=ops"], &["CN=*,OU=ops"]);
         assert!(access.is_administrator("CN=a,OU=ops"));
         for reader in ["OU=ops,CN=a", "CN=a,OU=opz", "CN=intern,OU=ops"] {

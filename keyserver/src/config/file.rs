@@ -4,29 +4,30 @@ use std::net::IpAddr;
 
 use crds::identity::{IdentityKind, READERS};
 use crds::key_server_config::{
-    CooperativeConfig, KeyServerConfig, LONGEST_CONNECTION, TimingConfig, default_priority,
+    CooperativeConfig, KeyServerConfig, MAX_CONNECTION_LIFETIME_SECONDS, TimingConfig,
+    default_priority,
 };
 
 use super::Environment;
 use crate::raft::InitialMember;
 
 /// Minimum configurable lifetime of a connection between key servers, in seconds.
-const SHORTEST_CONNECTION: u64 = 60;
+const MIN_CONNECTION_LIFETIME_SECS: u64 = 60;
 
 /// A validation error: the field path and the message.
 pub(super) type FieldError = (String, String);
 
-fn refuse<T>(field: impl Into<String>, what: impl Into<String>) -> Result<T, FieldError> {
-    Err((field.into(), what.into()))
+fn field_error<T>(field: impl Into<String>, message: impl Into<String>) -> Result<T, FieldError> {
+    Err((field.into(), message.into()))
 }
 
 /// Settings merged from the configuration file and the environment.
-pub(super) struct Resolved {
+pub(super) struct ResolvedSettings {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) priority: u8,
     /// `host:port` at which peers reach this key server's Raft listener.
-    pub(super) own_address: String,
+    pub(super) advertised_address: String,
     pub(super) initial_members: Vec<InitialMember>,
 }
 
@@ -35,13 +36,13 @@ pub(super) struct Resolved {
 pub(super) fn resolve(
     file: &KeyServerConfig,
     environment: &Environment,
-) -> Result<Resolved, FieldError> {
+) -> Result<ResolvedSettings, FieldError> {
     let (field, name) = match (&file.name, &environment.name) {
         (Some(name), _) => ("name", name.clone()),
         (None, Some(name)) => ("name (from GETVPN_NAME)", name.clone()),
         (None, None) => {
-            let what = "is absent and GETVPN_NAME is not set; set one of them";
-            return refuse("name", what);
+            let message = "is absent and GETVPN_NAME is not set; set one of them";
+            return field_error("name", message);
         }
     };
     check_name(field, &name)?;
@@ -49,21 +50,21 @@ pub(super) fn resolve(
         (Some(addresses), _) => addresses.clone(),
         (None, Some(text)) => environment_addresses(text)?,
         (None, None) => {
-            let what = "is absent and GETVPN_ADDRESSES is not set; set one of them";
-            return refuse("ike.addresses", what);
+            let message = "is absent and GETVPN_ADDRESSES is not set; set one of them";
+            return field_error("ike.addresses", message);
         }
     };
     if addresses.is_empty() {
-        let what = "is empty; name at least one address of this host";
-        return refuse("ike.addresses", what);
+        let message = "is empty; name at least one address of this host";
+        return field_error("ike.addresses", message);
     }
     if file.ike.port == 0 || file.ike.port == file.ike.nat_traversal_port {
-        let what = "must be non-zero and differ from natTraversalPort; the standard port is 848";
-        return refuse("ike.port", what);
+        let message = "must be non-zero and differ from natTraversalPort; the standard port is 848";
+        return field_error("ike.port", message);
     }
     if file.ike.nat_traversal_port == 0 {
-        let what = "must not be 0; the standard port is 4500";
-        return refuse("ike.natTraversalPort", what);
+        let message = "must not be 0; the standard port is 4500";
+        return field_error("ike.natTraversalPort", message);
     }
     let kinds = [
         IdentityKind::Fqdn,
@@ -71,37 +72,37 @@ pub(super) fn resolve(
         IdentityKind::DistinguishedName,
     ];
     if !kinds.contains(&file.identity.kind) || file.identity.value.is_empty() {
-        let what = "must be an FQDN, a KeyID or a DistinguishedName with a value";
-        return refuse("identity", what);
+        let message = "must be an FQDN, a KeyID or a DistinguishedName with a value";
+        return field_error("identity", message);
     }
     if file.authentication.pre_shared_keys_file.is_none()
         && file.authentication.certificate.is_none()
     {
-        let what =
+        let message =
             "sets neither preSharedKeysFile nor certificate; members need one of them to register";
-        return refuse("authentication", what);
+        return field_error("authentication", message);
     }
     for (field, patterns) in [
         ("admin.readers", &file.admin.readers),
         ("admin.administrators", &file.admin.administrators),
     ] {
         if let Some(pattern) = patterns.iter().find(|it| !it.contains('=')) {
-            let what = format!(
+            let message = format!(
                 "`{pattern}` is not a certificate subject; use a pattern such as `{READERS}`"
             );
-            return refuse(field, what);
+            return field_error(field, message);
         }
     }
     let initial_members = initial_members(&file.cooperative)?;
     let own = initial_members.iter().find(|member| member.name == name);
-    let own_address = match (own, &file.cooperative.domain) {
+    let advertised_address = match (own, &file.cooperative.domain) {
         (Some(own), _) => own.address.clone(),
-        (None, Some(domain)) => in_domain(&name, domain, file.cooperative.listen.port()),
+        (None, Some(domain)) => qualified_address(&name, domain, file.cooperative.listen.port()),
         (None, None) => {
-            let what = format!(
+            let message = format!(
                 "does not name this key server itself (`{name}`), and cooperative.domain is not set; add it, or set the domain"
             );
-            return refuse("cooperative.initialMembers", what);
+            return field_error("cooperative.initialMembers", message);
         }
     };
     let priority = file
@@ -110,11 +111,11 @@ pub(super) fn resolve(
         .unwrap_or(default_priority());
     check_priority("priority", priority)?;
     check_timing(&file.timing)?;
-    Ok(Resolved {
+    Ok(ResolvedSettings {
         name,
         addresses,
         priority,
-        own_address,
+        advertised_address,
         initial_members,
     })
 }
@@ -125,10 +126,10 @@ fn environment_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
         .filter(|part| !part.is_empty())
         .map(|part| {
             part.parse().or_else(|_| {
-                let what = format!(
+                let message = format!(
                     "`{part}` is not an IP address; separate multiple addresses with commas"
                 );
-                refuse("ike.addresses (from GETVPN_ADDRESSES)", what)
+                field_error("ike.addresses (from GETVPN_ADDRESSES)", message)
             })
         })
         .collect()
@@ -139,15 +140,15 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
     if let Some(domain) = &cooperative.domain
         && (domain.is_empty() || domain.len() > 189 || domain.split('.').any(str::is_empty))
     {
-        let what = format!(
+        let message = format!(
             "`{domain}` is not a valid domain name; use a name such as `g-ks.namespace.svc`"
         );
-        return refuse(field, what);
+        return field_error(field, message);
     }
     let members = &cooperative.initial_members;
     if members.is_empty() || members.len() > 8 {
-        let what = "must name 1 to 8 key servers";
-        return refuse("cooperative.initialMembers", what);
+        let message = "must name 1 to 8 key servers";
+        return field_error("cooperative.initialMembers", message);
     }
     let mut resolved: Vec<InitialMember> = Vec::with_capacity(members.len());
     for (index, member) in members.iter().enumerate() {
@@ -156,26 +157,28 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
         check_priority(&format!("{field}.priority"), member.priority)?;
         let address = match (&member.address, &cooperative.domain) {
             (Some(address), _) => address.clone(),
-            (None, Some(domain)) => in_domain(&member.name, domain, cooperative.listen.port()),
+            (None, Some(domain)) => {
+                qualified_address(&member.name, domain, cooperative.listen.port())
+            }
             (None, None) => {
-                let what = "is absent and cooperative.domain is not set; set one of them";
-                return refuse(format!("{field}.address"), what);
+                let message = "is absent and cooperative.domain is not set; set one of them";
+                return field_error(format!("{field}.address"), message);
             }
         };
         let port = address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
-            let what = format!("`{address}` is not host:port");
-            return refuse(format!("{field}.address"), what);
+            let message = format!("`{address}` is not host:port");
+            return field_error(format!("{field}.address"), message);
         }
         if resolved.iter().any(|other| other.name == member.name) {
-            let what = format!("`{}` is used twice", member.name);
-            return refuse(format!("{field}.name"), what);
+            let message = format!("`{}` is used twice", member.name);
+            return field_error(format!("{field}.name"), message);
         }
         if resolved.iter().any(|other| other.address == address) {
-            let what = format!("`{address}` is used twice");
-            return refuse(format!("{field}.address"), what);
+            let message = format!("`{address}` is used twice");
+            return field_error(format!("{field}.address"), message);
         }
         resolved.push(InitialMember {
             name: member.name.clone(),
@@ -186,18 +189,18 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
     Ok(resolved)
 }
 
-fn in_domain(name: &str, domain: &str, port: u16) -> String {
+fn qualified_address(name: &str, domain: &str, port: u16) -> String {
     format!("{name}.{domain}:{port}")
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
-    let letters = name
+    let has_valid_chars = name
         .bytes()
-        .all(|octet| octet.is_ascii_lowercase() || octet.is_ascii_digit() || octet == b'-');
-    if name.is_empty() || name.len() > 63 || !letters {
-        let what =
+        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
+    if name.is_empty() || name.len() > 63 || !has_valid_chars {
+        let message =
             format!("`{name}` is not a valid name; use 1 to 63 lower-case letters, digits and `-`");
-        return refuse(field, what);
+        return field_error(field, message);
     }
     Ok(())
 }
@@ -206,7 +209,7 @@ fn check_priority(field: &str, priority: u8) -> Result<(), FieldError> {
     if (1..=100).contains(&priority) {
         return Ok(());
     }
-    refuse(field, format!("{priority} is not between 1 and 100"))
+    field_error(field, format!("{priority} is not between 1 and 100"))
 }
 
 fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
@@ -218,16 +221,17 @@ fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
         || maximum <= minimum
         || maximum > 60_000
     {
-        let what = format!(
+        let message = format!(
             "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the minimum election timeout at least twice the heartbeat, and the maximum greater than the minimum and at most 60000 ms"
         );
-        return refuse("timing", what);
+        return field_error("timing", message);
     }
     let lifetime = timing.connection_lifetime_seconds;
-    if !(SHORTEST_CONNECTION..=LONGEST_CONNECTION).contains(&lifetime) {
-        let what =
-            format!("{lifetime} is not between {SHORTEST_CONNECTION} and {LONGEST_CONNECTION}");
-        return refuse("timing.connectionLifetimeSeconds", what);
+    if !(MIN_CONNECTION_LIFETIME_SECS..=MAX_CONNECTION_LIFETIME_SECONDS).contains(&lifetime) {
+        let message = format!(
+            "{lifetime} is not between {MIN_CONNECTION_LIFETIME_SECS} and {MAX_CONNECTION_LIFETIME_SECONDS}"
+        );
+        return field_error("timing.connectionLifetimeSeconds", message);
     }
     Ok(())
 }

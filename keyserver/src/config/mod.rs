@@ -23,7 +23,7 @@ pub use pre_shared_keys::{PreSharedKey, pre_shared_keys};
 
 use crate::raft::{InitialMember, Roster, Timing};
 use crate::raft_types::KeyServerNode;
-pub use access::Access;
+pub use access::AccessRules;
 use file::resolve;
 
 /// A validated configuration. Relative paths are relative to the working directory.
@@ -38,14 +38,14 @@ pub struct Config {
     /// Priority from 1 to 100. The key server with the highest priority becomes primary when the
     /// cluster is bootstrapped.
     pub priority: u8,
-    pub ike: Ike,
+    pub ike: IkeSettings,
     /// IKE identity that this key server presents to members.
     pub identity: IdentityPattern,
     /// Credentials for authenticating members.
     pub authentication: Authentication,
     /// Raft listener, TLS files and initial cluster members.
-    pub cooperative: Cooperative,
-    pub admin: Admin,
+    pub cooperative: RaftSettings,
+    pub admin: AdminSettings,
     /// HTTP endpoint for health probes and Prometheus metrics.
     pub metrics: Option<MetricsConfig>,
     /// Raft intervals and timeouts.
@@ -53,7 +53,7 @@ pub struct Config {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ike {
+pub struct IkeSettings {
     /// Local addresses to listen on. `0.0.0.0` or `::` means all addresses of that family.
     pub addresses: Vec<IpAddr>,
     /// G-IKEv2 port.
@@ -74,7 +74,7 @@ pub struct Environment {
 
 impl Environment {
     /// Reads the environment variables of this process. An empty variable is treated as unset.
-    pub fn of_process() -> Self {
+    pub fn from_env() -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Self {
             name: variable("GETVPN_NAME"),
@@ -85,23 +85,23 @@ impl Environment {
 
 /// Settings for Raft communication between key servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cooperative {
+pub struct RaftSettings {
     /// Listen address for Raft connections.
     pub listen: SocketAddr,
     /// Certificate, private key and CA bundle for mutual TLS with Raft peers.
     pub tls: TlsFiles,
     /// `host:port` at which peers reach this key server.
-    pub own_address: String,
+    pub advertised_address: String,
     /// Key servers that bootstrap the Raft cluster, in configuration order.
     pub initial_members: Vec<InitialMember>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admin {
+pub struct AdminSettings {
     pub listen: SocketAddr,
     /// Advertised `host:port` of the admin API.
     pub address: String,
-    pub access: Access,
+    pub access: AccessRules,
     /// Server certificate, private key and client CA bundle.
     pub tls: TlsFiles,
 }
@@ -116,21 +116,21 @@ pub enum ConfigError {
         cause: String,
     },
     /// The file is not valid YAML or does not match the schema.
-    #[error("{}{position}: {what}", path.display())]
+    #[error("{}{position}: {message}", path.display())]
     Syntax {
         path: PathBuf,
         /// `:line:column`, or empty if the position is unknown.
         position: String,
-        what: String,
+        message: String,
     },
     /// A field has an invalid value.
-    #[error("{}: {field}: {what}", path.display())]
+    #[error("{}: {field}: {message}", path.display())]
     Field {
         path: PathBuf,
         /// Full path of the field, such as `ike.port`.
         field: String,
         /// Description of the problem and its remedy.
-        what: String,
+        message: String,
     },
 }
 
@@ -144,60 +144,60 @@ impl Config {
     /// Parses and validates `text`, the contents of the file at `path`.
     pub fn parse(text: &str, path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
         let file: KeyServerConfig = parse(text, path)?;
-        let resolved = resolve(&file, environment).map_err(|(field, what)| ConfigError::Field {
-            path: path.to_owned(),
-            field,
-            what,
-        })?;
+        let resolved =
+            resolve(&file, environment).map_err(|(field, message)| ConfigError::Field {
+                path: path.to_owned(),
+                field,
+                message,
+            })?;
         let directory = path.parent().unwrap_or(Path::new(""));
-        let at = |path: PathBuf| directory.join(path);
-        let cooperative = Cooperative {
+        let resolve_path = |path: PathBuf| directory.join(path);
+        let cooperative = RaftSettings {
             listen: file.cooperative.listen,
             tls: TlsFiles {
-                certificate: at(file.cooperative.tls.certificate_file),
-                key: at(file.cooperative.tls.key_file),
-                trust: at(file.cooperative.tls.trust_file),
+                certificate: resolve_path(file.cooperative.tls.certificate_file),
+                key: resolve_path(file.cooperative.tls.key_file),
+                trust: resolve_path(file.cooperative.tls.trust_file),
             },
             initial_members: resolved.initial_members,
-            own_address: resolved.own_address,
+            advertised_address: resolved.advertised_address,
         };
-        let admin_address = file
-            .admin
-            .address
-            .unwrap_or_else(|| told_address(file.admin.listen, &cooperative.own_address));
+        let admin_address = file.admin.address.unwrap_or_else(|| {
+            default_admin_address(file.admin.listen, &cooperative.advertised_address)
+        });
         let certificate = file.authentication.certificate;
         Ok(Self {
             name: resolved.name,
-            data_directory: at(file.data_directory),
-            sealing_key_file: at(file.sealing_key_file),
+            data_directory: resolve_path(file.data_directory),
+            sealing_key_file: resolve_path(file.sealing_key_file),
             priority: resolved.priority,
-            ike: Ike {
+            ike: IkeSettings {
                 addresses: resolved.addresses,
                 port: file.ike.port,
                 nat_traversal_port: file.ike.nat_traversal_port,
             },
             identity: file.identity,
             authentication: Authentication {
-                pre_shared_keys_file: file.authentication.pre_shared_keys_file.map(at),
+                pre_shared_keys_file: file.authentication.pre_shared_keys_file.map(resolve_path),
                 certificate: certificate.map(|files| CertificateFiles {
-                    chain_file: at(files.chain_file),
-                    key_file: at(files.key_file),
-                    trust_file: at(files.trust_file),
+                    chain_file: resolve_path(files.chain_file),
+                    key_file: resolve_path(files.key_file),
+                    trust_file: resolve_path(files.trust_file),
                 }),
                 expired_members: file.authentication.expired_members,
             },
             cooperative,
-            admin: Admin {
+            admin: AdminSettings {
                 listen: file.admin.listen,
                 address: admin_address,
-                access: Access {
+                access: AccessRules {
                     readers: file.admin.readers,
                     administrators: file.admin.administrators,
                 },
                 tls: TlsFiles {
-                    certificate: at(file.admin.tls.certificate_file),
-                    key: at(file.admin.tls.key_file),
-                    trust: at(file.admin.tls.client_trust_file),
+                    certificate: resolve_path(file.admin.tls.certificate_file),
+                    key: resolve_path(file.admin.tls.key_file),
+                    trust: resolve_path(file.admin.tls.client_trust_file),
                 },
             },
             metrics: file.metrics,
@@ -213,14 +213,14 @@ impl Config {
 
     /// Returns whether the two configurations are equal apart from the settings that are reloaded
     /// at runtime: [`Self::roster`] and [`Self::certificate_renew_before_seconds`].
-    pub fn differs_only_in_what_is_followed(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_reloadable(&self, other: &Self) -> bool {
         let mut same = self.clone();
         if let Some(metrics) = &mut same.metrics {
             metrics.certificate_renew_before_seconds = other.certificate_renew_before_seconds();
         }
         same.name = other.name.clone();
         same.priority = other.priority;
-        same.cooperative.own_address = other.cooperative.own_address.clone();
+        same.cooperative.advertised_address = other.cooperative.advertised_address.clone();
         same.cooperative.initial_members = other.cooperative.initial_members.clone();
         same.admin.address = other.admin.address.clone();
         same == *other
@@ -246,9 +246,9 @@ impl Config {
     /// servers.
     pub fn roster(&self) -> Roster {
         Roster {
-            own: KeyServerNode {
+            local_node: KeyServerNode {
                 name: self.name.clone(),
-                raft_address: self.cooperative.own_address.clone(),
+                raft_address: self.cooperative.advertised_address.clone(),
                 ike_addresses: self.ike.addresses.clone(),
                 admin_address: self.admin.address.clone(),
                 priority: self.priority,
@@ -261,8 +261,8 @@ impl Config {
 
 /// Returns the address to advertise for `listen`. A wildcard IP address is replaced by the host of
 /// the advertised Raft address.
-fn told_address(listen: SocketAddr, own_address: &str) -> String {
-    match own_address.rsplit_once(':') {
+fn default_admin_address(listen: SocketAddr, raft_address: &str) -> String {
+    match raft_address.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),
         _ => listen.to_string(),
     }
@@ -282,7 +282,7 @@ fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T, ConfigError>
         ConfigError::Syntax {
             path: path.to_owned(),
             position: position.unwrap_or_default(),
-            what: error.to_string(),
+            message: error.to_string(),
         }
     })
 }

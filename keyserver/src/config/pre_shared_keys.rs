@@ -16,7 +16,7 @@ pub struct PreSharedKey {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct PreSharedKeyFile {
+struct PreSharedKeyEntry {
     identity: IdentityPattern,
     key: String,
 }
@@ -24,20 +24,20 @@ struct PreSharedKeyFile {
 /// Reads the pre-shared keys from `path`. A returned [`ConfigError`] never contains a key.
 pub fn pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigError> {
     let text = read(path)?;
-    let entries: Vec<PreSharedKeyFile> = parse(&text, path)?;
+    let entries: Vec<PreSharedKeyEntry> = parse(&text, path)?;
     let mut keys = Vec::with_capacity(entries.len());
     for (index, entry) in entries.into_iter().enumerate() {
         let digits = Zeroizing::new(entry.key);
-        let refuse = |what: &str| ConfigError::Field {
+        let field_error = |message: &str| ConfigError::Field {
             path: path.to_owned(),
             field: format!("[{index}].key of {}", entry.identity),
-            what: what.to_owned(),
+            message: message.to_owned(),
         };
         let key = Zeroizing::new(hex::decode(digits.trim()).map_err(|_| {
-            refuse("is not hexadecimal; write an even number of digits 0-9 and a-f")
+            field_error("is not hexadecimal; write an even number of digits 0-9 and a-f")
         })?);
         if key.len() < 16 {
-            return Err(refuse(
+            return Err(field_error(
                 "has fewer than 32 hexadecimal digits; use at least 16 random bytes, for example from `openssl rand -hex 32`",
             ));
         }

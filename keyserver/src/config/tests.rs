@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::*;
 
-const GOOD: &str = r#"
+const VALID_CONFIG: &str = r#"
 name: ks-0
 dataDirectory: data
 sealingKeyFile: /etc/getvpn/sealing.key
@@ -25,17 +25,17 @@ admin:
 metrics: { listen: "127.0.0.1:9445" }
 "#;
 
-fn parse_at(text: &str) -> Result<Config, String> {
-    parse_with(text, &Environment::default())
+fn parse_config(text: &str) -> Result<Config, String> {
+    parse_with_env(text, &Environment::default())
 }
 
-fn parse_with(text: &str, environment: &Environment) -> Result<Config, String> {
+fn parse_with_env(text: &str, environment: &Environment) -> Result<Config, String> {
     Config::parse(text, Path::new("/etc/getvpn/ks-0.yaml"), environment)
         .map_err(|error| error.to_string())
 }
 
 /// A configuration file shared by all replicas of a StatefulSet.
-const SHARED: &str = r#"
+const SHARED_CONFIG: &str = r#"
 dataDirectory: /var/lib/getvpn
 sealingKeyFile: /etc/getvpn/sealing/key
 ike: {}
@@ -61,29 +61,39 @@ fn environment(name: &str, addresses: &str) -> Environment {
 }
 
 #[test]
-fn one_file_serves_all_replicas_and_the_environment_tells_them_apart() {
-    let first = parse_with(SHARED, &environment("g-ks-0", "10.1.0.7,fd00::7")).expect("valid");
+fn replicas_share_one_file_and_differ_by_environment() {
+    let first =
+        parse_with_env(SHARED_CONFIG, &environment("g-ks-0", "10.1.0.7,fd00::7")).expect("valid");
     assert_eq!(first.name, "g-ks-0");
     assert_eq!(
         first.ike.addresses,
         ["10.1.0.7", "fd00::7"].map(|text| text.parse::<IpAddr>().expect("address"))
     );
-    assert_eq!(first.cooperative.own_address, "g-ks-0.g-ks.ns.svc:9443");
+    assert_eq!(
+        first.cooperative.advertised_address,
+        "g-ks-0.g-ks.ns.svc:9443"
+    );
     assert_eq!(first.admin.address, "g-ks-0.g-ks.ns.svc:9444");
     assert_eq!(first.priority, 100);
-    let second = parse_with(SHARED, &environment("g-ks-1", "10.1.0.8")).expect("valid");
-    assert_eq!(second.cooperative.own_address, "g-ks-1.elsewhere:9000");
+    let second = parse_with_env(SHARED_CONFIG, &environment("g-ks-1", "10.1.0.8")).expect("valid");
+    assert_eq!(
+        second.cooperative.advertised_address,
+        "g-ks-1.elsewhere:9000"
+    );
     assert_eq!(second.admin.address, "g-ks-1.elsewhere:9444");
     assert_eq!(second.priority, 95);
     // After a scale-up, a new replica may start before the configuration file lists it.
-    let third = parse_with(SHARED, &environment("g-ks-2", "10.1.0.9")).expect("valid");
-    assert_eq!(third.cooperative.own_address, "g-ks-2.g-ks.ns.svc:9443");
-    assert!(!third.roster().names("g-ks-2"));
-    assert_eq!(third.roster().founder(), "g-ks-0");
+    let third = parse_with_env(SHARED_CONFIG, &environment("g-ks-2", "10.1.0.9")).expect("valid");
+    assert_eq!(
+        third.cooperative.advertised_address,
+        "g-ks-2.g-ks.ns.svc:9443"
+    );
+    assert!(!third.roster().contains("g-ks-2"));
+    assert_eq!(third.roster().bootstrap_node(), "g-ks-0");
 }
 
 #[test]
-fn what_file_and_environment_lack_is_named_with_field_and_variable() {
+fn errors_name_field_and_environment_variable() {
     let unnamed = Environment {
         name: None,
         ..environment("", "10.1.0.7")
@@ -92,25 +102,25 @@ fn what_file_and_environment_lack_is_named_with_field_and_variable() {
         addresses: None,
         ..environment("g-ks-0", "")
     };
-    let no_domain = SHARED.replace("  domain: g-ks.ns.svc\n", "");
+    let no_domain = SHARED_CONFIG.replace("  domain: g-ks.ns.svc\n", "");
     for (text, environment, expected) in [
         (
-            SHARED,
+            SHARED_CONFIG,
             unnamed,
             "name: is absent and GETVPN_NAME is not set",
         ),
         (
-            SHARED,
+            SHARED_CONFIG,
             unaddressed,
             "ike.addresses: is absent and GETVPN_ADDRESSES is not set",
         ),
         (
-            SHARED,
+            SHARED_CONFIG,
             environment("g_ks", "10.1.0.7"),
             "name (from GETVPN_NAME): `g_ks` is not a valid name",
         ),
         (
-            SHARED,
+            SHARED_CONFIG,
             environment("g-ks-0", "10.1.0.7;10.1.0.8"),
             "ike.addresses (from GETVPN_ADDRESSES): `10.1.0.7;10.1.0.8` is not an IP address",
         ),
@@ -120,19 +130,19 @@ fn what_file_and_environment_lack_is_named_with_field_and_variable() {
             "initialMembers[0].address: is absent and cooperative.domain is not set",
         ),
         (
-            &SHARED.replace("g-ks.ns.svc", "g-ks..svc"),
+            &SHARED_CONFIG.replace("g-ks.ns.svc", "g-ks..svc"),
             environment("g-ks-0", "10.1.0.7"),
             "cooperative.domain: `g-ks..svc` is not a valid domain name",
         ),
     ] {
-        let error = parse_with(text, &environment).expect_err(expected);
+        let error = parse_with_env(text, &environment).expect_err(expected);
         assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
 fn paths_are_relative_to_the_file() {
-    let config = parse_at(GOOD).expect("valid");
+    let config = parse_config(VALID_CONFIG).expect("valid");
     assert_eq!(config.data_directory, Path::new("/etc/getvpn/data"));
     assert_eq!(
         config.sealing_key_file,
@@ -151,20 +161,20 @@ fn paths_are_relative_to_the_file() {
 }
 
 #[test]
-fn when_certificates_are_renewed_may_change_while_a_key_server_runs() {
-    let running = parse_at(GOOD).expect("valid");
+fn certificate_renewal_time_is_reloadable() {
+    let running = parse_config(VALID_CONFIG).expect("valid");
     assert_eq!(running.certificate_renew_before_seconds(), 2_592_000);
     let listen = "listen: \"127.0.0.1:9445\"";
-    let with = |more: &str| GOOD.replace(listen, &format!("{listen}, {more}"));
-    let changed = parse_at(&with("certificateRenewBeforeSeconds: 60")).expect("valid");
+    let with = |more: &str| VALID_CONFIG.replace(listen, &format!("{listen}, {more}"));
+    let changed = parse_config(&with("certificateRenewBeforeSeconds: 60")).expect("valid");
     assert_eq!(changed.certificate_renew_before_seconds(), 60);
-    assert!(changed.differs_only_in_what_is_followed(&running));
-    let moved = parse_at(&GOOD.replace(":9445", ":9446")).expect("valid");
-    assert!(!moved.differs_only_in_what_is_followed(&running));
+    assert!(changed.eq_ignoring_reloadable(&running));
+    let moved = parse_config(&VALID_CONFIG.replace(":9445", ":9446")).expect("valid");
+    assert!(!moved.eq_ignoring_reloadable(&running));
 }
 
 #[test]
-fn mistakes_are_named_with_file_field_and_remedy() {
+fn errors_name_file_field_and_remedy() {
     for (from, to, expected) in [
         (
             "priority: 100\nike",
@@ -213,22 +223,22 @@ fn mistakes_are_named_with_file_field_and_remedy() {
             "admin.readers: `audit` is not a certificate subject; use a pattern such as `CN=*,OU=readers,O=getvpn`",
         ),
     ] {
-        assert!(GOOD.contains(from), "{from}");
-        let error = parse_at(&GOOD.replacen(from, to, 1)).expect_err(to);
+        assert!(VALID_CONFIG.contains(from), "{from}");
+        let error = parse_config(&VALID_CONFIG.replacen(from, to, 1)).expect_err(to);
         assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn an_unknown_field_is_named_with_its_line() {
-    let error =
-        parse_at(&GOOD.replace("priority: 100\nike", "prioritty: 100\nike")).expect_err("misspelt");
+fn unknown_field_error_includes_line() {
+    let error = parse_config(&VALID_CONFIG.replace("priority: 100\nike", "prioritty: 100\nike"))
+        .expect_err("misspelt");
     assert!(error.starts_with("/etc/getvpn/ks-0.yaml:5:"), "{error}");
     assert!(error.contains("prioritty"), "{error}");
 }
 
 #[test]
-fn a_weak_or_malformed_pre_shared_key_is_refused_without_showing_it() {
+fn rejects_weak_or_malformed_psk_without_leaking_it() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let path = directory.path().join("psk.yaml");
     for key in ["abcd", "not hexadecimal at all, but long enough"] {

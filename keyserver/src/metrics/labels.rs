@@ -50,7 +50,7 @@ pub enum RegistrationResult {
     /// The member received the group keys, but the registration was not committed because there was
     /// no quorum.
     WithoutQuorum,
-    Refused,
+    Rejected,
 }
 
 impl RegistrationResult {
@@ -58,7 +58,7 @@ impl RegistrationResult {
         label {
             Self::Granted => "granted",
             Self::WithoutQuorum => "without_quorum",
-            Self::Refused => "refused",
+            Self::Rejected => "refused",
         }
     }
 }
@@ -86,7 +86,7 @@ pub struct PeerLabel {
 
 /// Label of the certificate expiry and renewal metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct UseLabel {
+pub struct CertificateLabel {
     /// Purpose of the certificate: `cooperative`, `admin` or `ike`.
     pub r#use: &'static str,
 }

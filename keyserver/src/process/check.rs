@@ -6,23 +6,27 @@ use runtime::{clock, key_file, tls};
 
 use super::ProcessError;
 use super::credentials::Credentials;
-use crate::certificates::host_of;
+use crate::certificates::host_name;
 use crate::config::{Config, Environment};
 use crate::ike;
 use crate::storage::SealingKey;
-use crate::volume::Room;
+use crate::volume::DiskSpace;
 
 /// Validates the configuration and credentials without side effects, and returns a human-readable
 /// summary. Fails on the first problem that would keep the key server from working.
 pub fn check(path: &Path) -> Result<String, ProcessError> {
-    let config = Config::load(path, &Environment::of_process())?;
+    let config = Config::load(path, &Environment::from_env())?;
     SealingKey::from_file(&config.sealing_key_file)?;
     let credentials = Credentials::load(&config)?;
     let unix_time = clock::since_epoch().as_secs();
-    let mut warnings = ike::doubts(&config, &credentials.ike.members, unix_time)?;
-    warnings.extend(tls_doubts(&config)?);
-    let secrets = secrets(&config);
-    warnings.extend(secrets.iter().filter_map(|it| key_file::exposed(it)));
+    let mut warnings = ike::check_certificate(&config, &credentials.ike.gikev2, unix_time)?;
+    warnings.extend(check_tls(&config)?);
+    let secrets = secret_files(&config);
+    warnings.extend(
+        secrets
+            .iter()
+            .filter_map(|it| key_file::world_readable_warning(it)),
+    );
     let mut summary = format!(
         "{}: configuration and credentials of key server {} are usable; key servers: {}",
         path.display(),
@@ -31,8 +35,8 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
     );
     // Omit the free space if the data directory does not exist yet. The directory is created on
     // first start.
-    if let Ok(room) = Room::of(&config.data_directory) {
-        summary.push_str(&format!("\ndataDirectory: {room}"));
+    if let Ok(space) = DiskSpace::for_directory(&config.data_directory) {
+        summary.push_str(&format!("\ndataDirectory: {space}"));
     }
     for warning in warnings {
         summary.push_str(&format!("\nwarning: {warning}"));
@@ -42,24 +46,28 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
 
 /// Validates the TLS files, and returns a warning if other key servers would reject this key
 /// server's certificate.
-fn tls_doubts(config: &Config) -> Result<Option<String>, ProcessError> {
-    let doubt = |field, files, address: &str| {
-        tls::doubt(files, host_of(address)).map_err(|source| ProcessError::Tls { field, source })
+fn check_tls(config: &Config) -> Result<Option<String>, ProcessError> {
+    let verify = |field, files, address: &str| {
+        tls::check_own_certificate(files, host_name(address))
+            .map_err(|source| ProcessError::Tls { field, source })
     };
     // Ignore warnings for the admin certificate, because clients may trust a CA other than the one
     // that issued their certificates.
-    doubt("admin.tls", &config.admin.tls, &config.admin.address)?;
-    let (files, address) = (&config.cooperative.tls, &config.cooperative.own_address);
-    let found = doubt("cooperative.tls", files, address)?;
-    Ok(found.map(|why| {
+    verify("admin.tls", &config.admin.tls, &config.admin.address)?;
+    let (files, address) = (
+        &config.cooperative.tls,
+        &config.cooperative.advertised_address,
+    );
+    let warning = verify("cooperative.tls", files, address)?;
+    Ok(warning.map(|reason| {
         format!(
-            "cooperative.tls: other key servers will reject this key server's certificate: {why}"
+            "cooperative.tls: other key servers will reject this key server's certificate: {reason}"
         )
     }))
 }
 
 /// Returns the paths of the key files, which other users must not be able to read.
-fn secrets(config: &Config) -> Vec<PathBuf> {
+fn secret_files(config: &Config) -> Vec<PathBuf> {
     let authentication = &config.authentication;
     let mut files = vec![
         config.sealing_key_file.clone(),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use runtime::file_watcher::{PERIOD, Watched};
+use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use runtime::tls::{self, TlsFiles};
 use tokio::sync::{mpsc, watch};
 
@@ -11,7 +11,7 @@ use super::ProcessError;
 use crate::certificates;
 use crate::config::Config;
 use crate::ike;
-use crate::metrics::{Metrics, UseLabel};
+use crate::metrics::{CertificateLabel, Metrics};
 
 /// The key server's TLS and IKE credentials.
 pub(super) struct Credentials {
@@ -23,31 +23,31 @@ pub(super) struct Credentials {
 
 impl Credentials {
     pub(super) fn load(config: &Config) -> Result<Self, ProcessError> {
-        let (peer_server, peer_client) = cooperative(config)?;
+        let (peer_server, peer_client) = load_peer_tls(config)?;
         Ok(Self {
             peer_server,
             peer_client,
-            admin: admin(config)?,
-            ike: ike::credentials(config)?,
+            admin: load_admin_tls(config)?,
+            ike: ike::load_credentials(config)?,
         })
     }
 }
 
-fn cooperative(
+fn load_peer_tls(
     config: &Config,
 ) -> Result<(rustls::ServerConfig, rustls::ClientConfig), ProcessError> {
-    let field = |source| ProcessError::Tls {
+    let to_error = |source| ProcessError::Tls {
         field: "cooperative.tls",
         source,
     };
     let files = &config.cooperative.tls;
     Ok((
-        tls::server(files).map_err(field)?,
-        tls::client(files).map_err(field)?,
+        tls::server(files).map_err(to_error)?,
+        tls::client(files).map_err(to_error)?,
     ))
 }
 
-fn admin(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
+fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
     tls::server(&config.admin.tls).map_err(|source| ProcessError::Tls {
         field: "admin.tls",
         source,
@@ -55,97 +55,97 @@ fn admin(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
 }
 
 /// The certificate expiry and renewal metrics, and the setting that determines the renewal time.
-pub(super) struct Dates {
+pub(super) struct CertificateMetrics {
     pub(super) metrics: Metrics,
     /// Current value of [`Config::certificate_renew_before_seconds`].
     pub(super) renew_before: watch::Receiver<u64>,
 }
 
 /// A set of credential files that is watched for changes.
-struct Source {
+struct CredentialSource {
     /// Value of the `use` metric label and log field.
     purpose: &'static str,
     certificate: Option<PathBuf>,
-    watched: Watched,
+    watched: FileWatcher,
     /// Error message of the last reload attempt, if it failed.
-    refused: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Source {
+impl CredentialSource {
     fn new(purpose: &'static str, certificate: Option<PathBuf>, files: Vec<PathBuf>) -> Self {
         Self {
             purpose,
             certificate,
-            watched: Watched::new(files),
-            refused: None,
+            watched: FileWatcher::new(files),
+            last_error: None,
         }
     }
 
     /// Calls `load` if the files changed or the last attempt failed. Retrying is needed because a
     /// certificate and its key may not be written at the same time.
-    fn renew<T>(
+    fn reload<T>(
         &mut self,
-        dates: &Dates,
+        certificate_metrics: &CertificateMetrics,
         load: impl FnOnce() -> Result<T, ProcessError>,
     ) -> Option<T> {
-        if !self.watched.changed() && self.refused.is_none() {
+        if !self.watched.changed() && self.last_error.is_none() {
             return None;
         }
         match load() {
-            Ok(renewed) => {
-                self.refused = None;
-                self.observe(dates);
+            Ok(reloaded) => {
+                self.last_error = None;
+                self.update_metrics(certificate_metrics);
                 tracing::info!(
                     r#use = self.purpose,
                     "new credentials loaded; new connections use them"
                 );
-                Some(renewed)
+                Some(reloaded)
             }
             Err(error) => {
-                let words = runtime::causes(&error);
-                if self.refused.as_ref() != Some(&words) {
+                let message = runtime::error_chain(&error);
+                if self.last_error.as_ref() != Some(&message) {
                     tracing::warn!(
                         r#use = self.purpose,
-                        error = words,
+                        error = message,
                         "the changed credentials are invalid; keeping the old ones"
                     );
                 }
-                self.refused = Some(words);
+                self.last_error = Some(message);
                 None
             }
         }
     }
 
-    fn observe(&self, dates: &Dates) {
-        let renew_before = *dates.renew_before.borrow();
+    fn update_metrics(&self, certificate_metrics: &CertificateMetrics) {
+        let renew_before = *certificate_metrics.renew_before.borrow();
         let path = self.certificate.as_ref();
-        let own = path.and_then(|path| certificates::dates(path, renew_before));
-        let Some(own) = own else { return };
-        let metrics = &dates.metrics;
-        for (figure, date) in [
-            (&metrics.certificate_expiry, own.end),
-            (&metrics.certificate_renewal, own.renewal),
+        let times = path.and_then(|path| certificates::read_dates(path, renew_before));
+        let Some(times) = times else { return };
+        let metrics = &certificate_metrics.metrics;
+        for (family, date) in [
+            (&metrics.certificate_expiry, times.expiry),
+            (&metrics.certificate_renewal, times.renewal),
         ] {
-            let label = UseLabel {
+            let label = CertificateLabel {
                 r#use: self.purpose,
             };
-            figure.get_or_create(&label).set(date);
+            family.get_or_create(&label).set(date);
         }
     }
 }
 
 /// Watchers for all credential files. Create them before calling [`Credentials::load`].
-pub(super) struct Sources {
-    cooperative: Source,
-    admin: Source,
-    ike: Source,
+pub(super) struct CredentialSources {
+    cooperative: CredentialSource,
+    admin: CredentialSource,
+    ike: CredentialSource,
 }
 
-impl Sources {
-    pub(super) fn of(config: &Config) -> Self {
+impl CredentialSources {
+    pub(super) fn new(config: &Config) -> Self {
         let tls = |purpose, files: &TlsFiles| {
             let paths = [&files.certificate, &files.key, &files.trust].map(PathBuf::clone);
-            Source::new(purpose, Some(files.certificate.clone()), paths.into())
+            CredentialSource::new(purpose, Some(files.certificate.clone()), paths.into())
         };
         let authentication = &config.authentication;
         let mut ike = Vec::from_iter(authentication.pre_shared_keys_file.clone());
@@ -157,20 +157,20 @@ impl Sources {
         Self {
             cooperative: tls("cooperative", &config.cooperative.tls),
             admin: tls("admin", &config.admin.tls),
-            ike: Source::new("ike", chain, ike),
+            ike: CredentialSource::new("ike", chain, ike),
         }
     }
 
     /// Updates the expiry and renewal metrics of the certificates in use.
-    pub(super) fn observe(&self, dates: &Dates) {
+    pub(super) fn update_metrics(&self, certificate_metrics: &CertificateMetrics) {
         for source in [&self.cooperative, &self.admin, &self.ike] {
-            source.observe(dates);
+            source.update_metrics(certificate_metrics);
         }
     }
 }
 
 /// Channels that deliver reloaded credentials to the tasks that use them.
-pub(super) struct Renewals {
+pub(super) struct CredentialSenders {
     pub(super) peer_server: watch::Sender<Arc<rustls::ServerConfig>>,
     pub(super) peer_client: watch::Sender<Arc<rustls::ClientConfig>>,
     pub(super) admin: watch::Sender<Arc<rustls::ServerConfig>>,
@@ -179,28 +179,40 @@ pub(super) struct Renewals {
 
 /// Reloads credentials whenever their files change. If a file is invalid, the previous credentials
 /// stay active.
-pub(super) async fn renew(
+pub(super) async fn watch_files(
     config: Config,
-    mut sources: Sources,
-    renewals: Renewals,
-    mut dates: Dates,
+    mut sources: CredentialSources,
+    senders: CredentialSenders,
+    mut certificate_metrics: CertificateMetrics,
 ) {
     loop {
-        tokio::time::sleep(PERIOD).await;
-        if dates.renew_before.has_changed().unwrap_or(false) {
-            dates.renew_before.mark_unchanged();
-            sources.observe(&dates);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if certificate_metrics
+            .renew_before
+            .has_changed()
+            .unwrap_or(false)
+        {
+            certificate_metrics.renew_before.mark_unchanged();
+            sources.update_metrics(&certificate_metrics);
         }
-        if let Some((server, client)) = sources.cooperative.renew(&dates, || cooperative(&config)) {
-            renewals.peer_server.send_replace(Arc::new(server));
-            renewals.peer_client.send_replace(Arc::new(client));
+        if let Some((server, client)) = sources
+            .cooperative
+            .reload(&certificate_metrics, || load_peer_tls(&config))
+        {
+            senders.peer_server.send_replace(Arc::new(server));
+            senders.peer_client.send_replace(Arc::new(client));
         }
-        if let Some(server) = sources.admin.renew(&dates, || admin(&config)) {
-            renewals.admin.send_replace(Arc::new(server));
+        if let Some(server) = sources
+            .admin
+            .reload(&certificate_metrics, || load_admin_tls(&config))
+        {
+            senders.admin.send_replace(Arc::new(server));
         }
-        let ike = sources.ike.renew(&dates, || Ok(ike::credentials(&config)?));
+        let ike = sources
+            .ike
+            .reload(&certificate_metrics, || Ok(ike::load_credentials(&config)?));
         if let Some(credentials) = ike
-            && renewals.ike.send(credentials).await.is_err()
+            && senders.ike.send(credentials).await.is_err()
         {
             return;
         }

@@ -11,24 +11,24 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use runtime::exit;
-use runtime::file_watcher::Watched;
+use runtime::file_watcher::FileWatcher;
 use runtime::health::Health;
+use runtime::log_event;
 use runtime::shutdown::{Shutdown, Trigger};
-use runtime::tell;
 use runtime::tls::TlsError;
 use runtime::vm_generation::VmGeneration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use self::check::check;
-use self::credentials::{Credentials, Dates, Renewals, Sources};
+use self::credentials::{CertificateMetrics, CredentialSenders, CredentialSources, Credentials};
 use crate::admin::{self, AdminError};
 use crate::config::{Config, ConfigError, Environment};
 use crate::ike::IkeError;
 use crate::messages;
 use crate::metrics::Metrics;
-use crate::raft::{Consensus, ConsensusError, Settings};
-use crate::runner::{Links, Runner, RunnerApplication, RunnerHandle};
+use crate::raft::{Consensus, ConsensusError, ConsensusSettings};
+use crate::runner::{RaftHandle, Runner, RunnerApplication, RunnerHandle};
 use crate::storage::{SealingKey, StorageError, Store};
 use crate::udp::{Sockets, UdpError};
 
@@ -91,7 +91,7 @@ impl ProcessError {
 
 /// The reason for a clean shutdown of the key server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopReason {
     Signal,
     /// The Raft log diverged from the leader's and was discarded. The process must restart.
     Diverged,
@@ -100,10 +100,10 @@ pub enum Stop {
 }
 
 /// Runs the key server with the configuration at `path` until it has to stop or fails.
-pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
+pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let mut generation = VmGeneration::watch();
-    let environment = Environment::of_process();
-    let watched = Watched::new(vec![path.to_owned()]);
+    let environment = Environment::from_env();
+    let watched = FileWatcher::new(vec![path.to_owned()]);
     let config = Config::load(path, &environment)?;
     tracing::info!(name = config.name, addresses = ?config.ike.addresses, version = runtime::version::number(), "key server starts");
     let (trigger, shutdown) =
@@ -111,14 +111,14 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     let health = Health::new();
     health.block("group", "starting");
     let (metrics, registry) = Metrics::new();
-    let sources = Sources::of(&config);
+    let sources = CredentialSources::new(&config);
     let credentials = Credentials::load(&config)?;
-    let (renew_before, current) = watch::channel(config.certificate_renew_before_seconds());
-    let dates = Dates {
+    let (renew_before, renew_before_rx) = watch::channel(config.certificate_renew_before_seconds());
+    let certificate_metrics = CertificateMetrics {
         metrics: metrics.clone(),
-        renew_before: current,
+        renew_before: renew_before_rx,
     };
-    sources.observe(&dates);
+    sources.update_metrics(&certificate_metrics);
     let mut tasks = JoinSet::new();
     if let Some(endpoint) = config.metrics {
         let listener = tokio::net::TcpListener::bind(endpoint.listen)
@@ -141,52 +141,57 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     )?;
     let admin_listener = admin::bind(config.admin.listen).await?;
 
-    let (questions, asked) = RunnerHandle::channel();
-    let (links, linked) = tokio::sync::oneshot::channel();
-    let (ike, renewed) = tokio::sync::mpsc::channel(1);
+    let (runner_handle, request_rx) = RunnerHandle::channel();
+    let (raft_handle_tx, raft_handle_rx) = tokio::sync::oneshot::channel();
+    let (ike, credentials_rx) = tokio::sync::mpsc::channel(1);
     let runner = Runner::new(&config, credentials.ike, sockets, metrics.clone());
-    let (application, committed) = RunnerApplication::channel(&runner);
+    let (application, commit_rx) = RunnerApplication::channel(&runner);
     let signing_keys = runner.signing_keys();
-    let mut running = tokio::spawn(runner.run(committed, asked, renewed, linked));
+    let mut runner_task =
+        tokio::spawn(runner.run(commit_rx, request_rx, credentials_rx, raft_handle_rx));
 
     let (roster, current_roster) = watch::channel(config.roster());
     let (peer_server, server_tls) = watch::channel(Arc::new(credentials.peer_server));
     let (peer_client, client_tls) = watch::channel(Arc::new(credentials.peer_client));
     let (admin, admin_tls) = watch::channel(Arc::new(credentials.admin));
-    let renewals = Renewals {
+    let credential_senders = CredentialSenders {
         peer_server,
         peer_client,
         admin,
         ike,
     };
 
-    let failure = store.failure();
-    let settings = Settings {
+    let failure = store.watch_failure();
+    let settings = ConsensusSettings {
         roster: current_roster,
         signing_keys,
         listen: config.cooperative.listen,
         server_tls,
         client_tls,
         timing: config.timing,
-        refused: metrics.peers_refused.clone(),
-        renewed: metrics.connections_renewed.clone(),
+        peers_rejected: metrics.peers_rejected.clone(),
+        connections_renewed: metrics.connections_renewed.clone(),
     };
     let consensus = Consensus::start(settings, store, application).await?;
     // The send cannot fail, because the event loop outlives Raft.
-    let _ = links.send(consensus.links.clone());
+    let _ = raft_handle_tx.send(consensus.handle.clone());
     tasks.spawn(runtime::https::serve(
         admin::ENDPOINT,
         admin_listener,
         admin_tls,
-        admin::router(questions.clone(), config.admin.access.clone()),
+        admin::router(runner_handle.clone(), config.admin.access.clone()),
         shutdown.clone(),
     ));
-    let Links { role, waiting, .. } = &consensus.links;
+    let RaftHandle {
+        role,
+        wait_reason: waiting,
+        ..
+    } = &consensus.handle;
     let (role, waiting) = (role.clone(), waiting.subscribe());
     tasks.spawn(readiness::watch(health.clone(), role, waiting));
     // The two file watchers never finish, so shutdown does not wait for them.
     let mut watchers = JoinSet::new();
-    watchers.spawn(reload::follow(
+    watchers.spawn(reload::watch_config(
         path.to_owned(),
         environment,
         watched,
@@ -194,56 +199,63 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
         roster,
         renew_before,
     ));
-    watchers.spawn(credentials::renew(config, sources, renewals, dates));
+    watchers.spawn(credentials::watch_files(
+        config,
+        sources,
+        credential_senders,
+        certificate_metrics,
+    ));
     // Notify the service manager without waiting for a primary, because the other key servers may
     // only be started after this one.
-    runtime::notify::serving(&health);
+    runtime::notify::report_started(&health);
 
-    let store = consensus.links.store.clone();
-    let mut diverged = consensus.links.diverged.subscribe();
-    let ended = tokio::select! {
+    let store = consensus.handle.store.clone();
+    let mut diverged = consensus.handle.diverged.subscribe();
+    let outcome = tokio::select! {
         biased;
         () = generation.changed() => {
             // Nothing more may be sent, and leadership must not be transferred as if the state were
             // current.
-            running.abort();
-            tell!(&messages::MACHINE_RESTORED);
-            return Ok(Stop::MachineRestored);
+            runner_task.abort();
+            log_event!(&messages::MACHINE_RESTORED);
+            return Ok(StopReason::MachineRestored);
         }
-        result = until_failure(failure, &consensus, shutdown) => result.map(|()| Stop::Signal),
-        _ = diverged.changed() => Ok(Stop::Diverged),
-        result = &mut running => Err(ProcessError::Runner(match result {
+        result = wait_for_shutdown(failure, &consensus, shutdown) => result.map(|()| StopReason::Signal),
+        _ = diverged.changed() => Ok(StopReason::Diverged),
+        result = &mut runner_task => Err(ProcessError::Runner(match result {
             Ok(()) => "no error was reported".to_owned(),
             Err(error) => error.to_string(),
         })),
     };
-    if let Err(error) = &ended {
+    if let Err(error) = &outcome {
         health.fail(error.to_string());
     }
-    let evictions = match ended {
-        Ok(Stop::Diverged) => {
-            let evictions = questions.ask(|runner, _| runner.core.evictions()).await;
+    let evictions = match outcome {
+        Ok(StopReason::Diverged) => {
+            let evictions = runner_handle
+                .call(|runner, _| runner.core.evictions())
+                .await;
             Some(evictions.map_err(|error| ProcessError::Runner(error.message))?)
         }
         _ => None,
     };
     stop(consensus, trigger, tasks).await;
-    running.abort();
+    runner_task.abort();
     if let Some(evictions) = evictions {
-        tell!(&messages::LOG_DIVERGED, evictions = evictions.len());
+        log_event!(&messages::LOG_DIVERGED, evictions = evictions.len());
         store.discard_log(&evictions).await?;
     }
     tracing::info!("key server stopped");
-    ended
+    outcome
 }
 
 /// Waits for the shutdown signal or for a fatal Raft or storage error.
-async fn until_failure(
+async fn wait_for_shutdown(
     mut failure: watch::Receiver<Option<StorageError>>,
     consensus: &Consensus<RunnerApplication>,
     mut shutdown: Shutdown,
 ) -> Result<(), ProcessError> {
-    let mut metrics = consensus.links.raft.metrics();
+    let mut metrics = consensus.handle.raft.metrics();
     loop {
         let running = metrics.borrow_and_update().running_state.clone();
         if let Err(fatal) = running {

@@ -10,35 +10,35 @@ use crate::raft::Role;
 pub(super) async fn watch(
     health: Health,
     mut role: watch::Receiver<Role>,
-    mut waiting: watch::Receiver<Option<String>>,
+    mut wait_reason: watch::Receiver<Option<String>>,
 ) {
     loop {
-        let blocker = blocker(
+        let blocker = not_ready_reason(
             &role.borrow_and_update(),
-            waiting.borrow_and_update().clone(),
+            wait_reason.borrow_and_update().clone(),
         );
         match blocker {
-            Some(why) => health.block("group", why),
+            Some(reason) => health.block("group", reason),
             None => health.unblock("group"),
         }
         tokio::select! {
             changed = role.changed() => if changed.is_err() { return; },
-            changed = waiting.changed() => if changed.is_err() { return; },
+            changed = wait_reason.changed() => if changed.is_err() { return; },
         }
     }
 }
 
 /// Returns the reason this key server cannot serve members, or `None` if it is ready. A key server
 /// without any groups can be ready.
-fn blocker(role: &Role, waiting: Option<String>) -> Option<String> {
+fn not_ready_reason(role: &Role, wait_reason: Option<String>) -> Option<String> {
     match role {
         Role::Primary { .. } | Role::Replica { primary: Some(_) } => None,
-        Role::Replica { primary: None } => Some(match waiting {
-            Some(why) => format!("no primary: {why}"),
+        Role::Replica { primary: None } => Some(match wait_reason {
+            Some(reason) => format!("no primary: {reason}"),
             None => "no primary: no majority of the key servers can be reached".to_owned(),
         }),
         Role::Joining => {
-            Some(waiting.unwrap_or_else(|| "catching up with the other key servers".to_owned()))
+            Some(wait_reason.unwrap_or_else(|| "catching up with the other key servers".to_owned()))
         }
     }
 }
@@ -48,16 +48,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_without_a_primary_says_why_and_one_with_a_primary_is_ready() {
+    fn replica_is_ready_only_with_primary() {
         let alone = Role::Replica { primary: None };
         assert_eq!(
-            blocker(&alone, Some("ks-1 says: removed".to_owned())).as_deref(),
+            not_ready_reason(&alone, Some("ks-1 says: removed".to_owned())).as_deref(),
             Some("no primary: ks-1 says: removed")
         );
-        assert!(blocker(&Role::Joining, None).is_some());
+        assert!(not_ready_reason(&Role::Joining, None).is_some());
         let replica = Role::Replica {
             primary: Some(crate::raft_types::KeyServerNode::default()),
         };
-        assert_eq!(blocker(&replica, Some("an old word".to_owned())), None);
+        assert_eq!(
+            not_ready_reason(&replica, Some("an old word".to_owned())),
+            None
+        );
     }
 }

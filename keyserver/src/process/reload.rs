@@ -3,59 +3,59 @@
 
 use std::path::PathBuf;
 
-use runtime::file_watcher::{PERIOD, Watched};
+use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use tokio::sync::watch;
 
 use crate::config::{Config, Environment};
 use crate::raft::Roster;
-use crate::shared::publish;
+use crate::shared::send_if_changed;
 
 /// Reloads the configuration file whenever it changes, and publishes the key server list and the
 /// certificate renewal setting. Other settings take effect on restart. An invalid file is logged
 /// and ignored.
-pub(super) async fn follow(
+pub(super) async fn watch_config(
     path: PathBuf,
     environment: Environment,
-    mut watched: Watched,
+    mut watched: FileWatcher,
     running: Config,
     roster: watch::Sender<Roster>,
     renew_before: watch::Sender<u64>,
 ) {
-    let mut refused: Option<String> = None;
+    let mut last_error: Option<String> = None;
     loop {
-        tokio::time::sleep(PERIOD).await;
-        if !watched.changed() && refused.is_none() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !watched.changed() && last_error.is_none() {
             continue;
         }
         match Config::load(&path, &environment) {
             Ok(config) => {
-                refused = None;
-                publish(&renew_before, config.certificate_renew_before_seconds());
-                take(config, &running, &roster);
+                last_error = None;
+                send_if_changed(&renew_before, config.certificate_renew_before_seconds());
+                apply_config(config, &running, &roster);
             }
             Err(error) => {
-                let words = error.to_string();
-                if refused.as_ref() != Some(&words) {
+                let message = error.to_string();
+                if last_error.as_ref() != Some(&message) {
                     tracing::warn!(
-                        error = words,
+                        error = message,
                         "the changed configuration is invalid; keeping the old one"
                     );
                 }
-                refused = Some(words);
+                last_error = Some(message);
             }
         }
     }
 }
 
-fn take(config: Config, running: &Config, roster: &watch::Sender<Roster>) {
-    if publish(roster, config.roster()) {
+fn apply_config(config: Config, running: &Config, roster: &watch::Sender<Roster>) {
+    if send_if_changed(roster, config.roster()) {
         tracing::info!(
             key_servers = config.key_server_names(),
             priority = config.priority,
             "the configuration has a new list of key servers"
         );
     }
-    if !config.differs_only_in_what_is_followed(running) {
+    if !config.eq_ignoring_reloadable(running) {
         tracing::warn!(
             "only changes of cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds take effect now; restart to apply the other changes"
         );

@@ -13,52 +13,56 @@ use super::membership::{HELLO_TIMEOUT, MembershipManager};
 use super::plan::desired_voters;
 use super::roster::InitialMember;
 use super::state_machine::Application;
-use super::transport::{CallError, Hello};
+use super::transport::{CallError, HelloResponse};
 use crate::raft_types::{Incarnation, KeyServerNode, NodeId};
 
 /// The action that a key server with an empty Raft log takes.
 #[derive(Debug, PartialEq, Eq)]
-enum Decision {
+enum BootstrapDecision {
     /// Bootstrap the cluster with these peers.
-    Form(Vec<(NodeId, KeyServerNode)>),
+    Initialize(Vec<(NodeId, KeyServerNode)>),
     /// Wait, with a human-readable reason.
     Wait(String),
 }
 
 impl<A: Application> MembershipManager<A> {
     /// Bootstraps the cluster if this key server is the bootstrap node and no cluster exists yet.
-    pub(super) async fn form(&mut self) {
-        self.introduce(true);
-        let peers = &self.links.peers;
-        peers.retain(&self.roster.addresses());
-        let others: Vec<InitialMember> = self.roster.others().cloned().collect();
-        let answers = join_all(
+    pub(super) async fn try_bootstrap(&mut self) {
+        self.update_introduction(true);
+        let peers = &self.handle.peers;
+        peers.retain(&self.roster.peer_addresses());
+        let others: Vec<InitialMember> = self.roster.peers().cloned().collect();
+        let responses = join_all(
             others
                 .iter()
                 .map(|it| peers.hello(&it.address, HELLO_TIMEOUT)),
         )
         .await;
-        if let Some(incarnation) = self.links.join_requests.formed(runtime::clock::now()) {
-            self.say(Some(format!(
+        if let Some(incarnation) = self
+            .handle
+            .join_requests
+            .existing_cluster(runtime::clock::now())
+        {
+            self.set_wait_reason(Some(format!(
                 "this data directory is empty, but a key server of incarnation {incarnation} contacted this one: waiting for the primary to add this key server"
             )));
             return;
         }
-        let own = &self.roster.own.name;
-        let founder = self.roster.founder();
-        match decide(own, founder, others.iter().zip(answers)) {
-            Decision::Wait(why) => self.say(Some(why)),
-            Decision::Form(mut members) => {
-                members.push((self.links.store.node_id(), self.roster.own.clone()));
+        let own_name = &self.roster.local_node.name;
+        let bootstrap_node = self.roster.bootstrap_node();
+        match decide_bootstrap(own_name, bootstrap_node, others.iter().zip(responses)) {
+            BootstrapDecision::Wait(message) => self.set_wait_reason(Some(message)),
+            BootstrapDecision::Initialize(mut members) => {
+                members.push((self.handle.store.node_id(), self.roster.local_node.clone()));
                 self.initialise(members).await;
             }
         }
     }
 
     async fn initialise(&mut self, mut members: Vec<(NodeId, KeyServerNode)>) {
-        let stored = self.links.store.identity().incarnation;
+        let stored = self.handle.store.identity().incarnation;
         let incarnation = stored.unwrap_or_else(|| Incarnation(runtime::entropy::bytes()));
-        if let Err(error) = self.links.store.adopt(incarnation).await {
+        if let Err(error) = self.handle.store.set_incarnation(incarnation).await {
             tracing::warn!(%error, "cannot store the incarnation");
             return;
         }
@@ -72,7 +76,7 @@ impl<A: Application> MembershipManager<A> {
         members.sort_by_key(|(_, node)| order(node));
         members.truncate(desired_voters(count));
         let voters: BTreeMap<NodeId, KeyServerNode> = members.into_iter().collect();
-        match self.links.raft.initialize(voters).await {
+        match self.handle.raft.initialize(voters).await {
             Ok(()) => {
                 tracing::info!(%incarnation, key_servers = count, "bootstrapped the Raft cluster");
             }
@@ -83,17 +87,17 @@ impl<A: Application> MembershipManager<A> {
 
 /// Decides whether the key server `own_name`, whose log is empty, bootstraps the cluster, given the
 /// hello responses of all peers.
-fn decide<'a>(
-    own: &str,
-    founder: &str,
-    others: impl Iterator<Item = (&'a InitialMember, Result<Hello, CallError>)>,
-) -> Decision {
+fn decide_bootstrap<'a>(
+    own_name: &str,
+    bootstrap_node: &str,
+    others: impl Iterator<Item = (&'a InitialMember, Result<HelloResponse, CallError>)>,
+) -> BootstrapDecision {
     let mut present = Vec::new();
     let mut absent = Vec::new();
-    for (member, answer) in others {
-        match answer {
+    for (member, response) in others {
+        match response {
             Ok(hello) if hello.initialised || hello.incarnation.is_some() => {
-                return Decision::Wait(format!(
+                return BootstrapDecision::Wait(format!(
                     "this data directory is empty, but {} belongs to an existing cluster: waiting for the primary to add this key server",
                     member.name
                 ));
@@ -102,8 +106,8 @@ fn decide<'a>(
                 "{} (key server {} answers at {})",
                 member.name, hello.node.name, member.address
             )),
-            Ok(hello) if hello.founder != founder => absent.push(format!(
-                "{} (its configuration names {} first, but the local one names {founder})",
+            Ok(hello) if hello.founder != bootstrap_node => absent.push(format!(
+                "{} (its configuration names {} first, but the local one names {bootstrap_node})",
                 member.name, hello.founder
             )),
             Ok(hello) => present.push((hello.node_id, hello.node)),
@@ -111,15 +115,17 @@ fn decide<'a>(
         }
     }
     if !absent.is_empty() {
-        return Decision::Wait(format!(
+        return BootstrapDecision::Wait(format!(
             "this data directory is empty, and all key servers must respond to rule out an existing cluster: waiting for {}",
             absent.join(", ")
         ));
     }
-    if own != founder {
-        return Decision::Wait(format!("waiting for {founder} to bootstrap the cluster"));
+    if own_name != bootstrap_node {
+        return BootstrapDecision::Wait(format!(
+            "waiting for {bootstrap_node} to bootstrap the cluster"
+        ));
     }
-    Decision::Form(present)
+    BootstrapDecision::Initialize(present)
 }
 
 #[cfg(test)]
@@ -134,8 +140,8 @@ mod tests {
         }
     }
 
-    fn empty(node_id: NodeId, name: &str) -> Result<Hello, CallError> {
-        Ok(Hello {
+    fn empty_peer(node_id: NodeId, name: &str) -> Result<HelloResponse, CallError> {
+        Ok(HelloResponse {
             node_id,
             node: KeyServerNode {
                 name: name.to_owned(),
@@ -147,61 +153,73 @@ mod tests {
         })
     }
 
-    fn silent() -> Result<Hello, CallError> {
+    fn unreachable_peer() -> Result<HelloResponse, CallError> {
         Err(CallError::Unreachable("no such name".to_owned()))
     }
 
-    fn decision(own: &str, answers: [Result<Hello, CallError>; 2]) -> Decision {
+    fn decision(
+        own_name: &str,
+        responses: [Result<HelloResponse, CallError>; 2],
+    ) -> BootstrapDecision {
         let all = ["ks-0", "ks-1", "ks-2"].map(member);
-        let others = all.iter().filter(|member| member.name != own);
-        decide(own, "ks-0", others.zip(answers))
+        let others = all.iter().filter(|member| member.name != own_name);
+        decide_bootstrap(own_name, "ks-0", others.zip(responses))
     }
 
-    fn reason(decision: Decision) -> String {
+    fn wait_reason(decision: BootstrapDecision) -> String {
         match decision {
-            Decision::Wait(why) => why,
-            Decision::Form(members) => panic!("formed with {members:?}"),
+            BootstrapDecision::Wait(message) => message,
+            BootstrapDecision::Initialize(members) => panic!("formed with {members:?}"),
         }
     }
 
     #[test]
-    fn only_the_first_forms_and_only_when_all_answer_and_are_empty() {
-        let formed = decision("ks-0", [empty(1, "ks-1"), empty(2, "ks-2")]);
-        assert!(matches!(formed, Decision::Form(members) if members.len() == 2));
-        let second = decision("ks-1", [empty(0, "ks-0"), empty(2, "ks-2")]);
-        assert_eq!(reason(second), "waiting for ks-0 to bootstrap the cluster");
-    }
-
-    #[test]
-    fn with_anybody_silent_it_waits_and_says_for_whom() {
-        let why = reason(decision("ks-0", [silent(), silent()]));
-        assert!(
-            why.contains("ks-1 (not connected: no such name), ks-2 ("),
-            "{why}"
+    fn only_first_node_bootstraps_when_all_peers_are_empty() {
+        let formed = decision("ks-0", [empty_peer(1, "ks-1"), empty_peer(2, "ks-2")]);
+        assert!(matches!(formed, BootstrapDecision::Initialize(members) if members.len() == 2));
+        let second = decision("ks-1", [empty_peer(0, "ks-0"), empty_peer(2, "ks-2")]);
+        assert_eq!(
+            wait_reason(second),
+            "waiting for ks-0 to bootstrap the cluster"
         );
-        reason(decision("ks-0", [empty(1, "ks-1"), silent()]));
     }
 
     #[test]
-    fn beside_one_that_belongs_to_a_group_it_waits_even_when_others_are_silent() {
+    fn waits_for_unreachable_peers_and_names_them() {
+        let message = wait_reason(decision("ks-0", [unreachable_peer(), unreachable_peer()]));
+        assert!(
+            message.contains("ks-1 (not connected: no such name), ks-2 ("),
+            "{message}"
+        );
+        wait_reason(decision(
+            "ks-0",
+            [empty_peer(1, "ks-1"), unreachable_peer()],
+        ));
+    }
+
+    #[test]
+    fn waits_to_join_when_any_peer_belongs_to_a_cluster() {
         for (initialised, incarnation) in [(true, None), (false, Some(Incarnation([1; 16])))] {
-            let belongs = empty(2, "ks-2").map(|hello| Hello {
+            let belongs = empty_peer(2, "ks-2").map(|hello| HelloResponse {
                 initialised,
                 incarnation,
                 ..hello
             });
-            let why = reason(decision("ks-0", [silent(), belongs]));
-            assert!(why.contains("ks-2 belongs to an existing cluster"), "{why}");
+            let message = wait_reason(decision("ks-0", [unreachable_peer(), belongs]));
+            assert!(
+                message.contains("ks-2 belongs to an existing cluster"),
+                "{message}"
+            );
         }
     }
 
     #[test]
-    fn nothing_is_formed_while_two_configurations_name_different_founders() {
-        let other = empty(1, "ks-1").map(|hello| Hello {
+    fn does_not_bootstrap_when_configs_disagree_on_first_node() {
+        let other = empty_peer(1, "ks-1").map(|hello| HelloResponse {
             founder: "ks-1".to_owned(),
             ..hello
         });
-        let why = reason(decision("ks-0", [other, empty(2, "ks-2")]));
-        assert!(why.contains("names ks-1 first"), "{why}");
+        let message = wait_reason(decision("ks-0", [other, empty_peer(2, "ks-2")]));
+        assert!(message.contains("names ks-1 first"), "{message}");
     }
 }

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
-use runtime::tell;
+use runtime::log_event;
 
-use super::handles::Links;
+use super::handles::RaftHandle;
 use super::state_machine::Application;
-use super::transport::{Answer, Request};
+use super::transport::{PeerRequest, PeerResponse};
 use crate::messages;
 use crate::raft_types::{LogId, Vote};
 
 /// Time to wait for an unresponsive voter, as a multiple of the maximum election timeout.
-const SILENT_VOTER_TIMEOUT: u32 = 3;
+const SILENT_VOTER_TIMEOUT_FACTOR: u32 = 3;
 
 /// Summary of the other key servers' responses to a pre-vote.
 #[derive(Debug, Default)]
-struct Survey {
+struct PreVoteSummary {
     /// Whether a majority would vote for this node.
     electable: bool,
     /// Whether a voter has a newer log.
@@ -33,28 +33,28 @@ struct Survey {
 
 /// Enables elections when they are safe, or when waiting longer would not help. Returns once this
 /// node has a leader.
-pub(super) async fn control_elections<A: Application>(links: Links<A>) {
-    let Links { raft, timing, .. } = &links;
+pub(super) async fn control_elections<A: Application>(handle: RaftHandle<A>) {
+    let RaftHandle { raft, timing, .. } = &handle;
     let started = runtime::clock::now();
     let mut term_raised = false;
-    while !raft.is_leader() && links.heard.borrow().is_none() {
-        let last = links.store.last_log_id();
-        let survey = survey(&links, last).await;
+    while !raft.is_leader() && handle.leader_contact.borrow().is_none() {
+        let last_log_id = handle.store.last_log_id();
+        let survey = collect_pre_votes(&handle, last_log_id).await;
         let waited = runtime::clock::now().duration_since(started);
         let timeout = match survey {
             // Wait for the voter with the newer log, which wins the election unless it cannot reach
             // a majority.
-            Survey {
+            PreVoteSummary {
                 voter_ahead: true, ..
             } => timing.voter_replacement,
-            Survey {
+            PreVoteSummary {
                 voter_silent: true, ..
-            } => timing.election_maximum * SILENT_VOTER_TIMEOUT,
+            } => timing.election_maximum * SILENT_VOTER_TIMEOUT_FACTOR,
             _ => Duration::ZERO,
         };
         let allowed = survey.electable && waited >= timeout;
         if allowed && survey.may_diverge && !term_raised {
-            term_raised = raise_term(&links, last).await;
+            term_raised = raise_term(&handle, last_log_id).await;
         }
         raft.runtime_config()
             .elect(allowed && (term_raised || !survey.may_diverge));
@@ -63,19 +63,25 @@ pub(super) async fn control_elections<A: Application>(links: Links<A>) {
     raft.runtime_config().elect(true);
 }
 
-async fn survey<A: Application>(links: &Links<A>, last: Option<LogId>) -> Survey {
-    let own = links.store.node_id();
-    let membership = links.membership();
+async fn collect_pre_votes<A: Application>(
+    handle: &RaftHandle<A>,
+    last_log_id: Option<LogId>,
+) -> PreVoteSummary {
+    let own_id = handle.store.node_id();
+    let membership = handle.membership();
     // With the highest term, the response depends only on the peer's log and on whether it has a
     // leader.
-    let request = || Request::PreVote(VoteRequest::new(Vote::new(u64::MAX, own), last));
-    let (mut survey, mut votes) = (Survey::default(), 1);
-    for (id, response) in links.call_others(&membership, request).await {
+    let request =
+        || PeerRequest::PreVote(VoteRequest::new(Vote::new(u64::MAX, own_id), last_log_id));
+    let (mut survey, mut votes) = (PreVoteSummary::default(), 1);
+    for (id, response) in handle.broadcast(&membership, request).await {
         let response = match response {
-            Some(Answer::PreVote(response)) => Some(response),
+            Some(PeerResponse::PreVote(response)) => Some(response),
             _ => None,
         };
-        let ahead = response.as_ref().is_some_and(|it| it.last_log_id > last);
+        let ahead = response
+            .as_ref()
+            .is_some_and(|it| it.last_log_id > last_log_id);
         survey.may_diverge |= ahead || response.is_none();
         if membership.voter_ids().any(|voter| voter == id) {
             survey.voter_ahead |= ahead;
@@ -95,14 +101,14 @@ async fn survey<A: Application>(links: &Links<A>, last: Option<LogId>) -> Survey
 /// Raises the term to the Unix time in seconds, which exceeds any term that this node may have lost
 /// in a restore. New entries then cannot share a term and index with conflicting entries on another
 /// key server, so the conflict is detectable.
-async fn raise_term<A: Application>(links: &Links<A>, last: Option<LogId>) -> bool {
-    let current = links.raft.metrics().borrow_watched().current_term;
+async fn raise_term<A: Application>(handle: &RaftHandle<A>, last_log_id: Option<LogId>) -> bool {
+    let current = handle.raft.metrics().borrow_watched().current_term;
     let term = runtime::clock::since_epoch().as_secs();
-    let vote = Vote::new(term.max(current.saturating_add(1)), links.store.node_id());
-    let response = links.raft.vote(VoteRequest::new(vote, last)).await;
+    let vote = Vote::new(term.max(current.saturating_add(1)), handle.store.node_id());
+    let response = handle.raft.vote(VoteRequest::new(vote, last_log_id)).await;
     let raised = response.is_ok_and(|response| response.vote_granted);
     if raised {
-        tell!(&messages::PARTIAL_START);
+        log_event!(&messages::PARTIAL_START);
     }
     raised
 }

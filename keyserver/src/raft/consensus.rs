@@ -13,14 +13,14 @@ use tokio::task::JoinSet;
 
 use super::cold_start::control_elections;
 use super::election::Witnesses;
-use super::handles::{Links, Timing};
+use super::handles::{RaftHandle, Timing};
 use super::leader_priority::watch_elections;
 use super::listener::serve;
 use super::membership::MembershipManager;
 use super::role::Role;
 use super::role_watcher::watch_role;
 use super::roster::Roster;
-use super::rpc_server::Service;
+use super::rpc_server::RaftService;
 use super::state_machine::{Application, StateMachine};
 use super::transport::{Network, Peers};
 use crate::raft::state_machine::Raft;
@@ -30,15 +30,15 @@ use crate::storage::Store;
 /// Number of new log entries that triggers a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 1000;
 /// Log growth in bytes that triggers a snapshot before `SNAPSHOT_ENTRIES` is reached.
-const SNAPSHOT_OCTETS: usize = 16 << 20;
+const SNAPSHOT_BYTES: usize = 16 << 20;
 /// Interval between checks of the log size against `SNAPSHOT_BYTES`.
-const SNAPSHOT_CHECK: Duration = Duration::from_secs(5);
+const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of log entries retained after a snapshot, so that slightly lagging followers can catch up
 /// from the log.
-const KEPT_ENTRIES: u64 = 500;
+const RETAINED_LOG_ENTRIES: u64 = 500;
 
 /// Parameters for starting a Raft node.
-pub struct Settings {
+pub struct ConsensusSettings {
     /// This node's information and the configured key servers, updated on configuration reload.
     pub roster: watch::Receiver<Roster>,
     /// Listen address for Raft connections.
@@ -52,9 +52,9 @@ pub struct Settings {
     pub timing: Timing,
     /// Counter of connections and messages rejected because the sender is not a key server of this
     /// cluster.
-    pub refused: Counter,
+    pub peers_rejected: Counter,
     /// Counter of connections that were replaced before they expired.
-    pub renewed: Counter,
+    pub connections_renewed: Counter,
 }
 
 /// An error starting the Raft node.
@@ -78,7 +78,7 @@ pub enum ConsensusError {
 }
 
 pub struct Consensus<A: Application> {
-    pub links: Links<A>,
+    pub handle: RaftHandle<A>,
     tasks: JoinSet<()>,
 }
 
@@ -86,7 +86,7 @@ impl<A: Application> Consensus<A> {
     /// Starts the Raft node backed by `store`: binds the listener, restores the state, and
     /// bootstraps or joins the cluster.
     pub async fn start(
-        settings: Settings,
+        settings: ConsensusSettings,
         store: Store,
         application: A,
     ) -> Result<Self, ConsensusError> {
@@ -95,31 +95,40 @@ impl<A: Application> Consensus<A> {
             let cause = error.to_string();
             ConsensusError::Listen { address, cause }
         })?;
-        let cold = store.last_log_id().is_some();
+        let is_cold_start = store.last_log_id().is_some();
         let config = Config {
-            enable_elect: !cold,
-            ..configuration(&timing)?
+            enable_elect: !is_cold_start,
+            ..openraft_config(&timing)?
         };
-        let peers = Peers::new(store.clone(), settings.client_tls, settings.renewed);
-        let (hears, heard) = watch::channel(None);
+        let peers = Peers::new(
+            store.clone(),
+            settings.client_tls,
+            settings.connections_renewed,
+        );
+        let (leader_contact_tx, leader_contact) = watch::channel(None);
         let node_id = store.node_id();
         let witnesses = Witnesses::default();
-        let network = Network::new(peers.clone(), node_id, heard.clone(), witnesses.clone());
+        let network = Network::new(
+            peers.clone(),
+            node_id,
+            leader_contact.clone(),
+            witnesses.clone(),
+        );
         let machine = StateMachine::new(application.clone(), store.clone());
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
             .await
             .map_err(|error| ConsensusError::Start(error.to_string()))?;
-        let (roles, role) = watch::channel(Role::Joining);
-        let (removals, asked) = mpsc::channel(16);
-        let links = Links {
+        let (role_tx, role) = watch::channel(Role::Joining);
+        let (removals, removal_rx) = mpsc::channel(16);
+        let handle = RaftHandle {
             raft,
             store,
             peers,
             role,
-            heard,
+            leader_contact,
             roster: settings.roster,
             foreign_peers: Arc::default(),
-            waiting: watch::Sender::new(None),
+            wait_reason: watch::Sender::new(None),
             diverged: watch::Sender::new(false),
             application,
             witnesses,
@@ -127,44 +136,48 @@ impl<A: Application> Consensus<A> {
             removals,
             timing,
         };
-        let service = Arc::new(Service::new(links.clone(), hears, settings.refused));
+        let service = Arc::new(RaftService::new(
+            handle.clone(),
+            leader_contact_tx,
+            settings.peers_rejected,
+        ));
         let lifetime = timing.connection_lifetime;
         let mut tasks = JoinSet::new();
-        tasks.spawn(watch_role(links.clone(), roles));
-        if cold {
-            tasks.spawn(control_elections(links.clone()));
+        tasks.spawn(watch_role(handle.clone(), role_tx));
+        if is_cold_start {
+            tasks.spawn(control_elections(handle.clone()));
         }
-        tasks.spawn(watch_elections(links.clone()));
+        tasks.spawn(watch_elections(handle.clone()));
         tasks.spawn(serve(listener, settings.server_tls, service, lifetime));
-        tasks.spawn(MembershipManager::new(links.clone(), settings.signing_keys, asked).run());
-        tasks.spawn(bound_log(links.clone()));
-        Ok(Self { links, tasks })
+        tasks
+            .spawn(MembershipManager::new(handle.clone(), settings.signing_keys, removal_rx).run());
+        tasks.spawn(limit_log_size(handle.clone()));
+        Ok(Self { handle, tasks })
     }
 
     /// Transfers leadership, if held, and stops the Raft node.
     pub async fn shutdown(mut self) {
-        self.links.hand_over().await;
+        self.handle.transfer_leadership().await;
         // An error here only means that the Raft task has already exited.
-        let _ = self.links.raft.shutdown().await;
-        self.links.peers.close();
+        let _ = self.handle.raft.shutdown().await;
+        self.handle.peers.close();
         self.tasks.shutdown().await;
     }
 }
 
 /// Triggers a snapshot when the log has grown by more than `SNAPSHOT_BYTES`, regardless of the
 /// number of entries.
-async fn bound_log<A: Application>(Links { raft, store, .. }: Links<A>) {
+async fn limit_log_size<A: Application>(RaftHandle { raft, store, .. }: RaftHandle<A>) {
     loop {
-        tokio::time::sleep(SNAPSHOT_CHECK).await;
-        if store.octets_since_snapshot() > SNAPSHOT_OCTETS
-            && raft.trigger().snapshot().await.is_err()
+        tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
+        if store.bytes_since_snapshot() > SNAPSHOT_BYTES && raft.trigger().snapshot().await.is_err()
         {
             return;
         }
     }
 }
 
-fn configuration(timing: &Timing) -> Result<Config, ConsensusError> {
+fn openraft_config(timing: &Timing) -> Result<Config, ConsensusError> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let election_maximum = milliseconds(timing.election_maximum);
     Config {
@@ -175,8 +188,8 @@ fn configuration(timing: &Timing) -> Result<Config, ConsensusError> {
         install_snapshot_timeout: 30_000,
         max_payload_entries: 64,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        max_in_snapshot_log_to_keep: KEPT_ENTRIES,
-        replication_lag_threshold: SNAPSHOT_ENTRIES + KEPT_ENTRIES,
+        max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
+        replication_lag_threshold: SNAPSHOT_ENTRIES + RETAINED_LOG_ENTRIES,
         backoff: "50ms 100ms 200ms ..500ms".to_owned(),
         // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),
@@ -199,21 +212,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_settings_that_keep_the_consensus_safe_are_set() {
-        let config = configuration(&Timing::default()).expect("the defaults are valid");
+    fn safety_options_are_enabled() {
+        let config = openraft_config(&Timing::default()).expect("the defaults are valid");
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(config.quorum_loss_probe_interval >= Some(2 * config.election_timeout_max));
     }
 
     #[test]
-    fn contradicting_times_are_refused() {
+    fn rejects_inconsistent_timing() {
         let timing = Timing {
             election_minimum: Duration::from_millis(100),
             ..Timing::default()
         };
         assert!(matches!(
-            configuration(&timing),
+            openraft_config(&timing),
             Err(ConsensusError::Timing(_))
         ));
     }

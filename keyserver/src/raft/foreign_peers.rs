@@ -13,9 +13,9 @@ use runtime::lock;
 use crate::raft_types::{Incarnation, SigningKeys};
 
 /// How long a rejected peer is tracked after its last message. Peers retry about twice a second.
-const REMEMBERED: Duration = Duration::from_secs(30);
+const ENTRY_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of rejected peers that are tracked.
-const MOST: usize = 16;
+const MAX_ENTRIES: usize = 16;
 
 /// Self-reported details of a rejected key server. Its certificate was issued by the group's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,36 +33,36 @@ pub struct ForeignPeer {
 #[derive(Debug, Default)]
 pub struct ForeignPeers {
     /// Rejected peers by name, with the time of the last rejection.
-    refused: Mutex<BTreeMap<String, (Instant, ForeignPeer)>>,
+    rejected: Mutex<BTreeMap<String, (Instant, ForeignPeer)>>,
 }
 
 impl ForeignPeers {
     /// Records that `foreign_peer` was rejected at `now`. Returns whether the peer is new or its
     /// incarnation changed.
-    pub(super) fn note(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
-        let mut refused = lock(&self.refused);
-        refused.retain(|_, (at, _)| fresh(now, *at));
-        let known = refused
+    pub(super) fn record(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
+        let mut rejected = lock(&self.rejected);
+        rejected.retain(|_, (at, _)| is_fresh(now, *at));
+        let known = rejected
             .get(&foreign_peer.name)
             .is_some_and(|(_, known)| known.incarnation == foreign_peer.incarnation);
-        if refused.len() < MOST || refused.contains_key(&foreign_peer.name) {
-            refused.insert(foreign_peer.name.clone(), (now, foreign_peer));
+        if rejected.len() < MAX_ENTRIES || rejected.contains_key(&foreign_peer.name) {
+            rejected.insert(foreign_peer.name.clone(), (now, foreign_peer));
         }
         !known
     }
 
     /// Returns the recently rejected peers, sorted by name.
     pub fn recent(&self, now: Instant) -> Vec<ForeignPeer> {
-        let refused = lock(&self.refused);
-        let recent = refused.values().filter(|(at, _)| fresh(now, *at));
+        let rejected = lock(&self.rejected);
+        let recent = rejected.values().filter(|(at, _)| is_fresh(now, *at));
         recent
             .map(|(_, foreign_peer)| foreign_peer.clone())
             .collect()
     }
 }
 
-fn fresh(now: Instant, at: Instant) -> bool {
-    now.saturating_duration_since(at) < REMEMBERED
+fn is_fresh(now: Instant, at: Instant) -> bool {
+    now.saturating_duration_since(at) < ENTRY_TTL
 }
 
 #[cfg(test)]
@@ -79,20 +79,20 @@ mod tests {
     }
 
     #[test]
-    fn one_that_goes_on_asking_is_news_once_and_forgotten_when_it_stops() {
+    fn rejected_peer_is_reported_once_and_expires() {
         let (foreign_peers, start) = (ForeignPeers::default(), runtime::clock::now());
-        assert!(foreign_peers.note(start, foreign_peer("ks-2", 1)));
-        let later = start + REMEMBERED / 2;
-        assert!(!foreign_peers.note(later, foreign_peer("ks-2", 1)));
+        assert!(foreign_peers.record(start, foreign_peer("ks-2", 1)));
+        let later = start + ENTRY_TTL / 2;
+        assert!(!foreign_peers.record(later, foreign_peer("ks-2", 1)));
         assert!(
-            foreign_peers.note(later, foreign_peer("ks-2", 2)),
+            foreign_peers.record(later, foreign_peer("ks-2", 2)),
             "another volume"
         );
         assert_eq!(foreign_peers.recent(later), [foreign_peer("ks-2", 2)]);
-        assert_eq!(foreign_peers.recent(later + REMEMBERED), []);
-        for number in 0..MOST + 5 {
-            foreign_peers.note(later, foreign_peer(&format!("ks-{number}"), 1));
+        assert_eq!(foreign_peers.recent(later + ENTRY_TTL), []);
+        for number in 0..MAX_ENTRIES + 5 {
+            foreign_peers.record(later, foreign_peer(&format!("ks-{number}"), 1));
         }
-        assert_eq!(foreign_peers.recent(later).len(), MOST);
+        assert_eq!(foreign_peers.recent(later).len(), MAX_ENTRIES);
     }
 }

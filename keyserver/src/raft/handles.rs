@@ -9,18 +9,18 @@ use tokio::sync::{mpsc, watch};
 use super::election::Witnesses;
 use super::foreign_peers::ForeignPeers;
 use super::join_requests::JoinRequests;
-use super::removal::{Removal, RemovalError};
+use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::roster::Roster;
 use super::state_machine::Application;
-use super::transport::{Heard, Peers};
+use super::transport::{LeaderContact, Peers};
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{KeyServerNode, NodeId};
 use crate::storage::Store;
 use tokio::sync::oneshot;
 
 /// Maximum time to wait for a removal before reporting it as unfinished.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raft intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,29 +53,29 @@ impl Default for Timing {
 
 /// A cloneable handle to a running Raft node. The `watch` channels always hold the current values.
 #[derive(Clone)]
-pub struct Links<A: Application> {
+pub struct RaftHandle<A: Application> {
     pub raft: Raft<A>,
     pub store: Store,
     pub peers: Peers,
     pub role: watch::Receiver<Role>,
     /// Sender and time of the last message received from a leader.
-    pub heard: watch::Receiver<Option<Heard>>,
+    pub leader_contact: watch::Receiver<Option<LeaderContact>>,
     pub roster: watch::Receiver<Roster>,
     /// Key servers that were rejected because they belong to another cluster or are not configured.
     pub foreign_peers: Arc<ForeignPeers>,
     /// Human-readable reason why this key server has no primary, if known.
-    pub waiting: watch::Sender<Option<String>>,
+    pub wait_reason: watch::Sender<Option<String>>,
     /// Becomes true when a leader contradicts an entry that was committed here. This node must then
     /// discard its log.
     pub diverged: watch::Sender<bool>,
     pub(super) application: A,
     pub(super) witnesses: Witnesses,
     pub(super) join_requests: Arc<JoinRequests>,
-    pub(super) removals: mpsc::Sender<Removal>,
+    pub(super) removals: mpsc::Sender<RemovalRequest>,
     pub(super) timing: Timing,
 }
 
-impl<A: Application> Links<A> {
+impl<A: Application> RaftHandle<A> {
     /// Returns the leader known to this node, which may be this node itself.
     pub(super) fn leader(&self) -> Option<(NodeId, KeyServerNode)> {
         let metrics = self.raft.metrics();
@@ -85,19 +85,19 @@ impl<A: Application> Links<A> {
     }
 }
 
-impl<A: Application> Links<A> {
+impl<A: Application> RaftHandle<A> {
     /// Demotes and removes the key server `name`, and records its node ID so that it cannot rejoin
     /// with the same data directory. Fails unless this node is the leader.
     pub async fn remove_peer(&self, name: &str) -> Result<(), RemovalError> {
-        let (reply, answer) = oneshot::channel();
-        let removal = Removal {
+        let (reply, response) = oneshot::channel();
+        let removal = RemovalRequest {
             name: name.to_owned(),
-            begun: false,
+            started: false,
             reply,
         };
         let sent = self.removals.send(removal).await;
         sent.map_err(|_| RemovalError::NotPrimary)?;
-        match tokio::time::timeout(PATIENCE, answer).await {
+        match tokio::time::timeout(REMOVAL_TIMEOUT, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RemovalError::NotPrimary),
             Err(_) => Err(RemovalError::Unfinished(

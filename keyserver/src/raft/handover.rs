@@ -4,18 +4,18 @@ use keyserver_core::leadership;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
-use super::handles::Links;
-use super::leader_priority::survey;
+use super::handles::RaftHandle;
+use super::leader_priority::leader_candidates;
 use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};
 
-impl<A: Application> Links<A> {
+impl<A: Application> RaftHandle<A> {
     /// Transfers leadership to the up-to-date voter with the highest priority, or to a learner if
     /// this node is the only voter, and waits for the transfer to complete.
     ///
     /// Returns the new leader. Returns `None` if this node is not the leader, there is no
     /// candidate, or the transfer takes more than three times the maximum election timeout.
-    pub async fn hand_over(&self) -> Option<KeyServerNode> {
+    pub async fn transfer_leadership(&self) -> Option<KeyServerNode> {
         let timeout = self.timing.election_maximum * 3;
         let (id, needs_vote) = {
             let metrics = self.raft.metrics();
@@ -23,17 +23,20 @@ impl<A: Application> Links<A> {
             // A cluster of two key servers has a single voter, so the learner must be promoted
             // before it can lead.
             let needs_vote = metrics.membership_config.voter_ids().eq([metrics.id]);
-            let mut servers = survey(&metrics, timeout);
+            let mut servers = leader_candidates(&metrics, timeout);
             for server in &mut servers {
                 server.voter |= needs_vote;
             }
-            (leadership::successor(&servers, metrics.id)?, needs_vote)
+            (
+                leadership::choose_successor(&servers, metrics.id)?,
+                needs_vote,
+            )
         };
-        let transfer = self.transfer(id, needs_vote);
+        let transfer = self.transfer_to(id, needs_vote);
         tokio::time::timeout(timeout, transfer).await.ok()?
     }
 
-    async fn transfer(&self, id: NodeId, needs_vote: bool) -> Option<KeyServerNode> {
+    async fn transfer_to(&self, id: NodeId, needs_vote: bool) -> Option<KeyServerNode> {
         if needs_vote {
             let voters = ChangeMembers::ReplaceAllVoters([id].into());
             if let Err(error) = self.raft.change_membership(voters, true).await {

@@ -6,60 +6,60 @@
 
 use std::time::Duration;
 
-use keyserver_core::leadership::{self, Succession, View};
+use keyserver_core::leadership::{self, LeaderCandidate, LeaderDecision};
 use openraft::async_runtime::WatchReceiver;
 
-use super::handles::Links;
+use super::handles::RaftHandle;
 use super::state_machine::Application;
-use crate::raft_types::{KeyServerNode, Metrics, answered_within, entries_behind};
+use crate::raft_types::{KeyServerNode, Metrics, replication_lag, responded_within};
 
 /// Maximum replication lag, in log entries, of the target of a leadership transfer.
-const CAUGHT_UP: u64 = 10;
+const MAX_CANDIDATE_LAG: u64 = 10;
 /// How long the first leader after startup waits for a higher-priority key server, as a multiple of
 /// the maximum election timeout. Key servers that start together may come up seconds apart.
-const START: u32 = 5;
+const STARTUP_GRACE_FACTOR: u32 = 5;
 
 /// Builds the list of leadership candidates from the leader's `metrics`. A node that has not
 /// responded within `timeout` does not count as caught up. Returns an empty list if this node is
 /// not the leader.
-pub(super) fn survey(metrics: &Metrics, silence: Duration) -> Vec<View> {
+pub(super) fn leader_candidates(metrics: &Metrics, timeout: Duration) -> Vec<LeaderCandidate> {
     if metrics.replication.is_none() || metrics.heartbeat.is_none() {
         return Vec::new();
     }
     let membership = &metrics.membership_config;
-    let servers = membership.nodes().map(|(&id, node)| View {
+    let servers = membership.nodes().map(|(&id, node)| LeaderCandidate {
         node: id,
         priority: node.priority,
-        address: tie_break(node),
+        address: tie_break_address(node),
         voter: membership.voter_ids().any(|voter| voter == id),
-        caught_up: entries_behind(metrics, id) <= CAUGHT_UP
-            && answered_within(metrics, id, silence),
+        caught_up: replication_lag(metrics, id) <= MAX_CANDIDATE_LAG
+            && responded_within(metrics, id, timeout),
     });
     servers.collect()
 }
 
 /// Returns the IP address that breaks ties between equal priorities.
-fn tie_break(node: &KeyServerNode) -> std::net::IpAddr {
+fn tie_break_address(node: &KeyServerNode) -> std::net::IpAddr {
     let highest = node.ike_addresses.iter().max().copied();
     highest.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into())
 }
 
 /// Checks after each election that this node wins whether another node should lead. Runs until Raft
 /// stops.
-pub(super) async fn watch_elections<A: Application>(links: Links<A>) {
-    let mut metrics = links.raft.metrics();
-    let mut settled = None;
+pub(super) async fn watch_elections<A: Application>(handle: RaftHandle<A>) {
+    let mut metrics = handle.raft.metrics();
+    let mut handled_term = None;
     loop {
-        let (leads, term) = {
+        let (is_leader, term) = {
             let metrics = metrics.borrow_and_update();
             if metrics.running_state.is_err() {
                 return;
             }
             (metrics.state.is_leader(), metrics.current_term)
         };
-        if leads && settled != Some(term) {
-            settled = Some(term);
-            settle(&links, term).await;
+        if is_leader && handled_term != Some(term) {
+            handled_term = Some(term);
+            yield_to_preferred_leader(&handle, term).await;
         }
         if metrics.changed().await.is_err() {
             return;
@@ -68,17 +68,17 @@ pub(super) async fn watch_elections<A: Application>(links: Links<A>) {
 }
 
 /// Transfers the leadership of `term` to a preferred key server, if one becomes available in time.
-async fn settle<A: Application>(links: &Links<A>, term: u64) {
-    let Links { raft, timing, .. } = links;
+async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term: u64) {
+    let RaftHandle { raft, timing, .. } = handle;
     // The last contact identifies the previous leader, if this process has seen one.
-    let before = *links.heard.borrow();
-    let elected = runtime::clock::now();
-    let patience = match before {
+    let last_contact = *handle.leader_contact.borrow();
+    let elected_at = runtime::clock::now();
+    let grace_period = match last_contact {
         // An election this soon after a message from the leader must be a deliberate transfer, so
         // respect that choice.
-        Some(heard) if elected.duration_since(heard.at) < timing.election_maximum => return,
+        Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
-        None => timing.election_maximum * START,
+        None => timing.election_maximum * STARTUP_GRACE_FACTOR,
     };
     let mut metrics = raft.metrics();
     loop {
@@ -87,16 +87,17 @@ async fn settle<A: Application>(links: &Links<A>, term: u64) {
             if !metrics.state.is_leader() || metrics.current_term != term {
                 return;
             }
-            let mut servers = survey(&metrics, timing.election_maximum);
+            let mut servers = leader_candidates(&metrics, timing.election_maximum);
             // Exclude the failed leader so that it cannot preempt its successor, even if it returns
             // quickly.
-            servers.retain(|server| before.is_none_or(|heard| heard.leader != server.node));
-            let waited = runtime::clock::now().duration_since(elected);
-            leadership::succession(&servers, metrics.id, waited < patience)
+            servers
+                .retain(|server| last_contact.is_none_or(|contact| contact.leader != server.node));
+            let waited = runtime::clock::now().duration_since(elected_at);
+            leadership::decide_leader_transfer(&servers, metrics.id, waited < grace_period)
         };
         match decision {
-            Succession::Keep => return,
-            Succession::HandTo(node) => {
+            LeaderDecision::Keep => return,
+            LeaderDecision::TransferTo(node) => {
                 tracing::info!(
                     "transferring leadership to the key server with the highest priority"
                 );
@@ -106,7 +107,7 @@ async fn settle<A: Application>(links: &Links<A>, term: u64) {
             }
             // Wake periodically, because the grace period can expire without a change in the Raft
             // metrics.
-            Succession::Wait => {
+            LeaderDecision::Wait => {
                 let _ = tokio::time::timeout(timing.heartbeat, metrics.changed()).await;
             }
         }

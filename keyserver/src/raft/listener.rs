@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use runtime::connection_limiter::{Places, Room, Visit};
-use runtime::tell;
+use runtime::connection_limiter::{AdmitOutcome, ConnectionLimiter, ConnectionUsage};
+use runtime::log_event;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -14,29 +14,29 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use zeroize::Zeroizing;
 
-use super::rpc_server::Service;
-use super::transport::connection::prepare;
-use super::transport::frame::{self, ANYONE, Body, Frame};
-use super::transport::persistent_connection::{PATIENCE, changed};
+use super::rpc_server::RaftService;
+use super::transport::connection::configure_socket;
+use super::transport::frame::{self, ANY_NODE, Body, Frame};
+use super::transport::persistent_connection::{CREDENTIAL_GRACE_PERIOD, wait_for_new_credentials};
 use crate::raft::state_machine::Application;
 use crate::{certificates, messages};
 
 /// Maximum number of authenticated connections. At the limit, a new connection evicts a connection
 /// from an IP address that has more connections than the new connection's address.
-const MOST_CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent TLS handshakes. Any host can start a handshake, so at the limit a
 /// new handshake evicts another handshake and never an authenticated connection.
-const MOST_UNPROVEN: usize = 64;
+const MAX_PENDING_HANDSHAKES: usize = 64;
 /// Maximum total size of partially received frames across all connections. Above the limit, the IP
 /// address that uses the most memory loses its largest frame.
-const MOST_OCTETS: usize = 2 * frame::LONGEST;
-const MOST_REQUESTS_PER_CONNECTION: usize = 64;
+const MAX_BUFFERED_BYTES: usize = 2 * frame::MAX_FRAME_LEN;
+const MAX_REQUESTS_PER_CONNECTION: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Error logged when a peer presents a client-only certificate, such as an administrator's.
-const FOR_CLIENTS: &str = "the peer's certificate is client-only; a key server's certificate needs the serverAuth extended key usage";
+const CLIENT_ONLY_CERTIFICATE_ERROR: &str = "the peer's certificate is client-only; a key server's certificate needs the serverAuth extended key usage";
 
 /// A connection whose peer has authenticated as a key server of this group.
-struct Proven {
+struct AuthenticatedStream {
     stream: TlsStream<TcpStream>,
     peer: SocketAddr,
     /// Receiver of the TLS configuration. The version used for the handshake is marked as seen, so
@@ -46,14 +46,14 @@ struct Proven {
 
 /// A connection's entry in the connection limiter. Dropping it releases the connection's reserved
 /// buffer memory.
-struct Guest {
-    places: Arc<Places>,
-    visit: Arc<Visit>,
+struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
+    usage: Arc<ConnectionUsage>,
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.places.release(&self.visit);
+        self.limiter.release_bytes(&self.usage);
     }
 }
 
@@ -62,18 +62,18 @@ impl Drop for Guest {
 pub(super) async fn serve<A: Application>(
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
-    service: Arc<Service<A>>,
+    service: Arc<RaftService<A>>,
     lifetime: Duration,
 ) {
     let (mut handshakes, mut connections) = (JoinSet::new(), JoinSet::new());
-    let unproven = Places::new(MOST_UNPROVEN, 0);
-    let places = Arc::new(Places::new(MOST_CONNECTIONS, MOST_OCTETS));
+    let handshake_limiter = ConnectionLimiter::new(MAX_PENDING_HANDSHAKES, 0);
+    let limiter = Arc::new(ConnectionLimiter::new(MAX_CONNECTIONS, MAX_BUFFERED_BYTES));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(done) = handshakes.join_next() => {
-                if let Ok(Some(proven)) = done {
-                    admit(proven, &service, lifetime, &places, &mut connections);
+                if let Ok(Some(authenticated)) = done {
+                    spawn_connection(authenticated, &service, lifetime, &limiter, &mut connections);
                 }
                 continue;
             }
@@ -88,41 +88,46 @@ pub(super) async fn serve<A: Application>(
             }
         };
         // This always frees a slot, because any pending handshake can be evicted.
-        unproven.make_room(peer.ip());
+        handshake_limiter.admit(peer.ip());
         let task = handshakes.spawn(handshake(stream, peer, tls.clone(), service.clone()));
-        unproven.enter(peer.ip(), Arc::default(), task);
+        handshake_limiter.register(peer.ip(), Arc::default(), task);
     }
 }
 
 /// Spawns a task to serve an authenticated connection, if the connection limit allows it.
-fn admit<A: Application>(
-    proven: Proven,
-    service: &Arc<Service<A>>,
+fn spawn_connection<A: Application>(
+    authenticated: AuthenticatedStream,
+    service: &Arc<RaftService<A>>,
     lifetime: Duration,
-    places: &Arc<Places>,
+    limiter: &Arc<ConnectionLimiter>,
     connections: &mut JoinSet<()>,
 ) {
-    let peer = proven.peer;
-    if places.make_room(peer.ip()) == Room::None {
+    let peer = authenticated.peer;
+    if limiter.admit(peer.ip()) == AdmitOutcome::Rejected {
         tracing::warn!(%peer, "too many connections from key servers; closing this one");
         return;
     }
-    let visit = Arc::<Visit>::default();
+    let usage = Arc::<ConnectionUsage>::default();
     // Mark the connection as active so that it is not evicted while idle between requests.
-    visit.arrived();
-    let guest = Guest {
-        places: places.clone(),
-        visit: visit.clone(),
+    usage.mark_busy();
+    let permit = ConnectionPermit {
+        limiter: limiter.clone(),
+        usage: usage.clone(),
     };
-    let task = connections.spawn(connection(proven, service.clone(), lifetime, guest));
-    places.enter(peer.ip(), visit, task);
+    let task = connections.spawn(serve_connection(
+        authenticated,
+        service.clone(),
+        lifetime,
+        permit,
+    ));
+    limiter.register(peer.ip(), usage, task);
 }
 
 /// Counts a failed peer authentication, and logs at most one failure per second.
-fn refuse<A: Application>(service: &Service<A>, peer: SocketAddr, error: &str) {
-    service.refused.inc();
-    match service.refusals.admit(runtime::clock::now()) {
-        Some(left_out) => tell!(&messages::PEER_UNAUTHORIZED, %peer, error, left_out),
+fn record_auth_failure<A: Application>(service: &RaftService<A>, peer: SocketAddr, error: &str) {
+    service.peers_rejected.inc();
+    match service.rejection_log_limiter.admit(runtime::clock::now()) {
+        Some(left_out) => log_event!(&messages::PEER_UNAUTHORIZED, %peer, error, left_out),
         None => messages::PEER_UNAUTHORIZED.count(),
     }
 }
@@ -131,43 +136,50 @@ async fn handshake<A: Application>(
     stream: TcpStream,
     peer: SocketAddr,
     mut tls: watch::Receiver<Arc<ServerConfig>>,
-    service: Arc<Service<A>>,
-) -> Option<Proven> {
+    service: Arc<RaftService<A>>,
+) -> Option<AuthenticatedStream> {
     // Use the latest TLS configuration, because the credentials may have been reloaded since the
     // last connection.
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
-    prepare(&stream);
-    let refused = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+    configure_socket(&stream);
+    let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         // Raft access allows writing the group's keys, which administrators must not know, so
         // reject their client-only certificates.
-        Ok(Ok(stream)) if certificates::is_of_a_server(stream.get_ref().1.peer_certificates()) => {
-            return Some(Proven { stream, peer, tls });
+        Ok(Ok(stream))
+            if certificates::allows_server_auth(stream.get_ref().1.peer_certificates()) =>
+        {
+            return Some(AuthenticatedStream { stream, peer, tls });
         }
-        Ok(Ok(_)) => FOR_CLIENTS.to_owned(),
+        Ok(Ok(_)) => CLIENT_ONLY_CERTIFICATE_ERROR.to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "TLS handshake timed out".to_owned(),
     };
-    refuse(&service, peer, &refused);
+    record_auth_failure(&service, peer, &reason);
     None
 }
 
-async fn connection<A: Application>(
-    mut proven: Proven,
-    service: Arc<Service<A>>,
+async fn serve_connection<A: Application>(
+    mut authenticated: AuthenticatedStream,
+    service: Arc<RaftService<A>>,
     lifetime: Duration,
-    guest: Guest,
+    permit: ConnectionPermit,
 ) {
-    let (stream, peer, tls) = (proven.stream, proven.peer, &mut proven.tls);
-    let certificate_ends = certificates::end_of_peer(stream.get_ref().1.peer_certificates());
+    let (stream, peer, tls) = (
+        authenticated.stream,
+        authenticated.peer,
+        &mut authenticated.tls,
+    );
+    let certificate_expiry = certificates::peer_expiry(stream.get_ref().1.peer_certificates());
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (answers, mut outgoing) = mpsc::channel::<Zeroizing<Vec<u8>>>(MOST_REQUESTS_PER_CONNECTION);
-    let slots = Arc::new(Semaphore::new(MOST_REQUESTS_PER_CONNECTION));
+    let (responses, mut outgoing) =
+        mpsc::channel::<Zeroizing<Vec<u8>>>(MAX_REQUESTS_PER_CONNECTION);
+    let slots = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
     let mut requests = tokio::task::JoinSet::new();
     let reading = async {
         loop {
-            let admits = |octets| guest.places.hold(&guest.visit, octets);
-            let read = frame::read(&mut reader, admits).await;
-            guest.places.release(&guest.visit);
+            let reserve = |bytes| permit.limiter.reserve_bytes(&permit.usage, bytes);
+            let read = frame::read(&mut reader, reserve).await;
+            permit.limiter.release_bytes(&permit.usage);
             let (frame, length) = match read {
                 Ok(read) => read,
                 Err(error) => return error,
@@ -176,19 +188,19 @@ async fn connection<A: Application>(
             let Ok(slot) = slots.clone().acquire_owned().await else {
                 continue;
             };
-            let (service, answers) = (service.clone(), answers.clone());
+            let (service, responses) = (service.clone(), responses.clone());
             requests.spawn(async move {
                 let _slot = slot;
                 let (id, sender) = (frame.id, frame.sender);
-                let answer = service.handle(frame, peer.ip()).await;
-                let body = Body::Answer(Box::new(answer));
-                let frame = Frame::new(service.links.store.identity(), sender, id, body);
+                let response = service.handle_frame(frame, peer.ip()).await;
+                let body = Body::Answer(Box::new(response));
+                let frame = Frame::new(service.handle.store.identity(), sender, id, body);
                 match frame::encode(&frame) {
-                    Ok(octets) => {
-                        service.count(sender, length, octets.len());
+                    Ok(bytes) => {
+                        service.record_traffic(sender, length, bytes.len());
                         // The send fails only if the connection has closed, in which case the
                         // response is not needed.
-                        drop(answers.send(octets).await);
+                        drop(responses.send(bytes).await);
                     }
                     Err(error) => tracing::warn!(%error, "cannot encode a Raft response"),
                 }
@@ -196,23 +208,29 @@ async fn connection<A: Application>(
         }
     };
     let writing = async {
-        while let Some(octets) = outgoing.recv().await {
-            if let Err(error) = frame::write(&mut writer, &octets).await {
+        while let Some(bytes) = outgoing.recv().await {
+            if let Err(error) = frame::write(&mut writer, &bytes).await {
                 return Some(error);
             }
         }
         None
     };
-    let over = end(lifetime, PATIENCE, certificate_ends, tls, async {
-        let frame = Frame::new(service.links.store.identity(), ANYONE, 0, Body::Renew);
-        if let Ok(octets) = frame::encode(&frame) {
-            // The send fails only if the connection has closed, in which case the peer reconnects
-            // anyway.
-            drop(answers.send(octets).await);
-        }
-    });
+    let expiry = wait_for_expiry(
+        lifetime,
+        CREDENTIAL_GRACE_PERIOD,
+        certificate_expiry,
+        tls,
+        async {
+            let frame = Frame::new(service.handle.store.identity(), ANY_NODE, 0, Body::Renew);
+            if let Ok(bytes) = frame::encode(&frame) {
+                // The send fails only if the connection has closed, in which case the peer reconnects
+                // anyway.
+                drop(responses.send(bytes).await);
+            }
+        },
+    );
     tokio::select! {
-        () = over => tracing::debug!(%peer, "connection of a key server closed"),
+        () = expiry => tracing::debug!(%peer, "connection of a key server closed"),
         error = reading => tracing::debug!(%peer, %error, "connection of a key server failed"),
         error = writing => tracing::debug!(%peer, ?error, "connection of a key server failed"),
     }
@@ -224,33 +242,33 @@ async fn connection<A: Application>(
 /// Runs `request_renewal` well before `lifetime` ends, or immediately when the credentials change.
 /// Expiry of the peer's certificate does not trigger a request, because the peer reconnects by
 /// itself once it has a new certificate.
-async fn end<T>(
+async fn wait_for_expiry<T>(
     lifetime: Duration,
-    patience: Duration,
-    certificate_ends: Instant,
+    grace_period: Duration,
+    certificate_expiry: Instant,
     credentials: &mut watch::Receiver<T>,
-    ask: impl Future<Output = ()>,
+    request_renewal: impl Future<Output = ()>,
 ) {
-    tokio::pin!(ask);
-    let begun = runtime::clock::now();
+    tokio::pin!(request_renewal);
+    let started = runtime::clock::now();
     // Renew between 50% and 75% of the lifetime. Renewing early lets pending requests finish on a
     // slow network or busy host, and the jitter spreads renewals out.
     let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
-    let renewal = begun + lifetime / 2 + lifetime / 4 * jitter / 256;
-    let mut end = certificate_ends.min(begun + lifetime);
-    let (mut due, mut asked) = (false, false);
+    let renewal = started + lifetime / 2 + lifetime / 4 * jitter / 256;
+    let mut deadline = certificate_expiry.min(started + lifetime);
+    let (mut due, mut requested) = (false, false);
     loop {
         tokio::select! {
             // On a busy host several branches can be ready at once. Poll in order so that renewal
             // is requested before the connection closes.
             biased;
-            () = changed(credentials) => {
-                end = end.min(runtime::clock::now() + patience);
+            () = wait_for_new_credentials(credentials) => {
+                deadline = deadline.min(runtime::clock::now() + grace_period);
                 due = true;
             }
             () = tokio::time::sleep_until(renewal.into()), if !due => due = true,
-            () = &mut ask, if due && !asked => asked = true,
-            () = tokio::time::sleep_until(end.into()) => return,
+            () = &mut request_renewal, if due && !requested => requested = true,
+            () = tokio::time::sleep_until(deadline.into()) => return,
         }
     }
 }
@@ -264,36 +282,48 @@ mod tests {
 
     /// Returns the elapsed times at which a connection expired and at which its renewal was
     /// requested.
-    async fn course(
+    async fn measure_expiry(
         lifetime: Duration,
         certificate: Duration,
         replaced: bool,
     ) -> (Duration, Option<Duration>) {
-        let begun = runtime::clock::now();
+        let started = runtime::clock::now();
         let (sender, mut credentials) = watch::channel(());
         if replaced {
             sender.send_replace(());
         }
-        let mut asked = None;
-        let ask = async { asked = Some(begun.elapsed()) };
-        let ended = end(lifetime, SHORT, begun + certificate, &mut credentials, ask);
-        let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
-        ended.expect("the connection expires");
-        (begun.elapsed(), asked)
+        let mut requested = None;
+        let request_renewal = async { requested = Some(started.elapsed()) };
+        let closed = wait_for_expiry(
+            lifetime,
+            SHORT,
+            started + certificate,
+            &mut credentials,
+            request_renewal,
+        );
+        let closed = tokio::time::timeout(Duration::from_secs(60), closed).await;
+        closed.expect("the connection expires");
+        (started.elapsed(), requested)
     }
 
     #[tokio::test]
-    async fn a_connection_ends_by_age_certificate_or_credentials_and_asks_for_another_one_before() {
-        let (ended, asked) = course(SHORT, LONG, false).await;
-        assert!(ended >= SHORT);
-        assert!(asked.is_some_and(|asked| asked >= SHORT / 2), "{asked:?}");
-        let (ended, asked) = course(LONG, LONG, true).await;
-        assert!(ended >= SHORT);
-        assert!(asked.is_some_and(|asked| asked < ended), "{asked:?}");
-        let (ended, asked) = course(LONG, SHORT, false).await;
-        assert!(ended >= SHORT);
+    async fn connection_expires_by_age_certificate_or_credential_change() {
+        let (closed, requested) = measure_expiry(SHORT, LONG, false).await;
+        assert!(closed >= SHORT);
+        assert!(
+            requested.is_some_and(|requested| requested >= SHORT / 2),
+            "{requested:?}"
+        );
+        let (closed, requested) = measure_expiry(LONG, LONG, true).await;
+        assert!(closed >= SHORT);
+        assert!(
+            requested.is_some_and(|requested| requested < closed),
+            "{requested:?}"
+        );
+        let (closed, requested) = measure_expiry(LONG, SHORT, false).await;
+        assert!(closed >= SHORT);
         assert_eq!(
-            asked, None,
+            requested, None,
             "certificate expiry must not trigger a renewal request"
         );
     }

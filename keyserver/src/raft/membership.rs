@@ -10,110 +10,116 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
-use runtime::tell;
+use runtime::log_event;
 use tokio::sync::{mpsc, watch};
 
-use super::handles::Links;
-use super::plan::{self, Obstacle, Step, View};
-use super::removal::{Removal, RemovalError};
+use super::handles::RaftHandle;
+use super::plan::{self, ClusterView, MembershipStep, RemovalBlocker};
+use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::roster::Roster;
 use super::state_machine::Application;
-use super::transport::{CallError, Hello, Introduction, Refusal};
+use super::transport::{CallError, HelloResponse, Introduction, PeerRejection};
 use crate::messages;
-use crate::raft_types::{KeyServerNode, Membership, NodeId, Retired, SigningKeys, retired};
+use crate::raft_types::{
+    KeyServerNode, Membership, NodeId, RetiredNode, SigningKeys, retired_nodes,
+};
 
-const ROUND: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Maximum replication lag, in log entries, at which a node counts as caught up.
-const LAG: u64 = 100;
+const MAX_REPLICATION_LAG: u64 = 100;
 
 pub(super) struct MembershipManager<A: Application> {
-    pub(super) links: Links<A>,
+    pub(super) handle: RaftHandle<A>,
     /// The configured key servers, as of the start of the current reconcile pass.
     pub(super) roster: Roster,
     signing_keys: watch::Receiver<SigningKeys>,
-    removals: mpsc::Receiver<Removal>,
-    pending: VecDeque<Removal>,
-    silent_since: BTreeMap<NodeId, Instant>,
+    removals: mpsc::Receiver<RemovalRequest>,
+    pending_removals: VecDeque<RemovalRequest>,
+    unreachable_since: BTreeMap<NodeId, Instant>,
 }
 
 impl<A: Application> MembershipManager<A> {
     pub(super) fn new(
-        links: Links<A>,
+        handle: RaftHandle<A>,
         signing_keys: watch::Receiver<SigningKeys>,
-        removals: mpsc::Receiver<Removal>,
+        removals: mpsc::Receiver<RemovalRequest>,
     ) -> Self {
-        let roster = links.roster.borrow().clone();
+        let roster = handle.roster.borrow().clone();
         Self {
-            links,
+            handle,
             roster,
             signing_keys,
             removals,
-            pending: VecDeque::new(),
-            silent_since: BTreeMap::new(),
+            pending_removals: VecDeque::new(),
+            unreachable_since: BTreeMap::new(),
         }
     }
 
     /// Reconciles the membership periodically until Raft stops.
     pub(super) async fn run(mut self) {
         loop {
-            self.roster = self.links.roster.borrow().clone();
-            let more = match self.links.raft.is_initialized().await {
+            self.roster = self.handle.roster.borrow().clone();
+            let run_again = match self.handle.raft.is_initialized().await {
                 Err(_) => return,
                 Ok(false) => {
-                    self.form().await;
+                    self.try_bootstrap().await;
                     false
                 }
-                Ok(true) => self.work().await,
+                Ok(true) => self.reconcile().await,
             };
-            let pause = if more { Duration::ZERO } else { ROUND };
+            let delay = if run_again {
+                Duration::ZERO
+            } else {
+                RECONCILE_INTERVAL
+            };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 // The channel never closes, because `RaftHandle` holds the sender.
-                Some(removal) = self.removals.recv() => self.pending.push_back(removal),
+                Some(removal) = self.removals.recv() => self.pending_removals.push_back(removal),
             }
         }
     }
 
     /// Runs one reconcile pass in an initialized cluster. Returns whether the next pass should
     /// start immediately.
-    async fn work(&mut self) -> bool {
-        self.introduce(false);
-        let role = self.links.role.borrow().clone();
+    async fn reconcile(&mut self) -> bool {
+        self.update_introduction(false);
+        let role = self.handle.role.borrow().clone();
         if matches!(role, Role::Primary { .. }) {
-            self.say(None);
-            return self.lead().await;
+            self.set_wait_reason(None);
+            return self.reconcile_as_leader().await;
         }
-        self.silent_since.clear();
-        for removal in self.pending.drain(..) {
+        self.unreachable_since.clear();
+        for removal in self.pending_removals.drain(..) {
             drop(removal.reply.send(Err(RemovalError::NotPrimary)));
         }
         if matches!(role, Role::Replica { primary: Some(_) }) {
-            self.say(None);
-            self.links.peers.retain(&self.addresses(false));
+            self.set_wait_reason(None);
+            self.handle.peers.retain(&self.peer_addresses(false));
         } else {
-            self.explain().await;
+            self.diagnose_missing_primary().await;
         }
         false
     }
 
     /// Sets the node information sent in hello requests. `wants_to_join` marks them as join
     /// requests.
-    pub(super) fn introduce(&self, newcomer: bool) {
-        self.links.peers.introduce(Introduction {
-            node: self.roster.own.clone(),
-            newcomer,
+    pub(super) fn update_introduction(&self, wants_to_join: bool) {
+        self.handle.peers.set_introduction(Introduction {
+            node: self.roster.local_node.clone(),
+            newcomer: wants_to_join,
             signing_keys: self.signing_keys.borrow().clone(),
         });
     }
 
-    pub(super) fn say(&self, what: Option<String>) {
-        self.links.waiting.send_if_modified(|current| {
+    pub(super) fn set_wait_reason(&self, what: Option<String>) {
+        self.handle.wait_reason.send_if_modified(|current| {
             let differs = *current != what;
             if differs {
                 if let Some(what) = &what {
-                    tell!(&messages::NOT_COOPERATING, what);
+                    log_event!(&messages::WAITING_FOR_CLUSTER, what);
                 }
                 *current = what;
             }
@@ -123,41 +129,46 @@ impl<A: Application> MembershipManager<A> {
 
     /// Returns the Raft addresses of all known peers. Includes key servers that requested to join
     /// if `include_joining` is set.
-    fn addresses(&self, join_requests: bool) -> BTreeSet<String> {
+    fn peer_addresses(&self, include_joining: bool) -> BTreeSet<String> {
         let membership = self.membership();
-        let mut addresses = self.roster.addresses();
+        let mut addresses = self.roster.peer_addresses();
         let nodes = membership.nodes();
         addresses.extend(nodes.map(|(_, node)| node.raft_address.clone()));
-        if join_requests {
-            let removed: BTreeSet<&str> = retired(&membership)
+        if include_joining {
+            let removed: BTreeSet<&str> = retired_nodes(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
             // A removed key server may rejoin only if the configuration lists it.
-            let recent = self.links.join_requests.recent(runtime::clock::now());
+            let recent = self.handle.join_requests.recent(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
-                (self.roster.names(&name) || !removed.contains(name.as_str())).then_some(address)
+                (self.roster.contains(&name) || !removed.contains(name.as_str())).then_some(address)
             }));
         }
-        addresses.remove(&self.roster.own.raft_address);
+        addresses.remove(&self.roster.local_node.raft_address);
         addresses
     }
 
     /// Sends a hello request to each of `addresses`, and closes the connections to all other peers.
-    async fn ask(&self, addresses: &BTreeSet<String>) -> Vec<Result<Hello, CallError>> {
-        let peers = &self.links.peers;
+    async fn probe_peers(
+        &self,
+        addresses: &BTreeSet<String>,
+    ) -> Vec<Result<HelloResponse, CallError>> {
+        let peers = &self.handle.peers;
         peers.retain(addresses);
         join_all(addresses.iter().map(|it| peers.hello(it, HELLO_TIMEOUT))).await
     }
 
     /// Probes the peers to determine why there is no primary, and publishes the reason.
-    async fn explain(&self) {
-        let addresses = self.addresses(false);
-        let answers = self.ask(&addresses).await;
+    async fn diagnose_missing_primary(&self) {
+        let addresses = self.peer_addresses(false);
+        let responses = self.probe_peers(&addresses).await;
         let mut silent = Vec::new();
-        for (address, answer) in addresses.iter().zip(answers) {
-            match answer {
-                Err(CallError::Refused(refusal @ (Refusal::Removed | Refusal::Incarnation(_)))) => {
-                    self.say(Some(format!("rejected by {address}: {refusal}")));
+        for (address, response) in addresses.iter().zip(responses) {
+            match response {
+                Err(CallError::Rejected(
+                    rejection @ (PeerRejection::Removed | PeerRejection::Incarnation(_)),
+                )) => {
+                    self.set_wait_reason(Some(format!("rejected by {address}: {rejection}")));
                     return;
                 }
                 Err(error) => silent.push(format!("{address} ({error})")),
@@ -166,77 +177,79 @@ impl<A: Application> MembershipManager<A> {
         }
         // If all peers respond, there is nothing to report: an election is in progress or this key
         // server is catching up.
-        self.say((!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))));
+        self.set_wait_reason(
+            (!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))),
+        );
     }
 
     /// Runs one reconcile pass on the leader. Returns whether the next pass should start
     /// immediately.
-    async fn lead(&mut self) -> bool {
+    async fn reconcile_as_leader(&mut self) -> bool {
         let membership = self.membership();
-        let addresses = self.addresses(true);
-        let answers = self.ask(&addresses).await;
-        let own_incarnation = self.links.store.identity().incarnation;
-        let mut answers: Vec<Hello> = answers
+        let addresses = self.peer_addresses(true);
+        let responses = self.probe_peers(&addresses).await;
+        let own_incarnation = self.handle.store.identity().incarnation;
+        let mut responses: Vec<HelloResponse> = responses
             .into_iter()
             .flatten()
             .filter(|hello| hello.incarnation.is_none() || hello.incarnation == own_incarnation)
-            .filter(|hello| self.may_take_part(&membership, hello))
+            .filter(|hello| self.is_allowed_member(&membership, hello))
             .collect();
-        answers.push(Hello {
-            node_id: self.links.store.node_id(),
-            node: self.roster.own.clone(),
+        responses.push(HelloResponse {
+            node_id: self.handle.store.node_id(),
+            node: self.roster.local_node.clone(),
             incarnation: own_incarnation,
             initialised: true,
-            founder: self.roster.founder().to_owned(),
+            founder: self.roster.bootstrap_node().to_owned(),
         });
-        let view = self.view(&membership, answers);
-        if !self.pending.is_empty() {
-            return self.remove(&view).await;
+        let view = self.build_view(&membership, responses);
+        if !self.pending_removals.is_empty() {
+            return self.advance_removal(&view).await;
         }
         if let Some(step) = plan::next_step(&view) {
-            self.take(step, &view).await;
+            self.apply_step(step, &view).await;
         }
         false
     }
 
     /// Returns whether the peer may be a cluster member. Existing members stay until an
     /// administrator removes them. New members must be allowed by the configuration.
-    fn may_take_part(&self, membership: &Membership, hello: &Hello) -> bool {
+    fn is_allowed_member(&self, membership: &Membership, hello: &HelloResponse) -> bool {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
         };
         let node = &hello.node;
-        membership.nodes().any(known) || self.roster.admits(&node.name, &node.raft_address)
+        membership.nodes().any(known) || self.roster.allows_peer(&node.name, &node.raft_address)
     }
 
     /// Performs one step of the oldest pending removal. Returns whether more work remains.
-    async fn remove(&mut self, view: &View) -> bool {
-        let Some(mut removal) = self.pending.pop_front() else {
+    async fn advance_removal(&mut self, view: &ClusterView) -> bool {
+        let Some(mut removal) = self.pending_removals.pop_front() else {
             return false;
         };
         if removal.reply.is_closed() {
-            return !self.pending.is_empty();
+            return !self.pending_removals.is_empty();
         }
         let result = match plan::removal_step(view, &removal.name) {
-            Ok(None) if removal.begun => Ok(()),
-            Ok(None) => Err(RemovalError::Unknown(removal.name)),
-            Err(Obstacle::Leads) => Err(RemovalError::Leads(removal.name)),
-            Err(Obstacle::NoMajority) => Err(RemovalError::Unfinished(
+            Ok(None) if removal.started => Ok(()),
+            Ok(None) => Err(RemovalError::NotFound(removal.name)),
+            Err(RemovalBlocker::IsLeader) => Err(RemovalError::IsLeader(removal.name)),
+            Err(RemovalBlocker::NoMajority) => Err(RemovalError::Unfinished(
                 "no majority of the key servers is reachable".to_owned(),
             )),
             Ok(Some(step)) => {
-                removal.begun = true;
-                let taken = self.take(step, view).await;
-                self.pending.push_front(removal);
-                return taken;
+                removal.started = true;
+                let committed = self.apply_step(step, view).await;
+                self.pending_removals.push_front(removal);
+                return committed;
             }
         };
         drop(removal.reply.send(result));
-        !self.pending.is_empty()
+        !self.pending_removals.is_empty()
     }
 
     fn membership(&self) -> Membership {
-        let metrics = self.links.raft.metrics();
+        let metrics = self.handle.raft.metrics();
         metrics
             .borrow_watched()
             .membership_config
@@ -244,63 +257,77 @@ impl<A: Application> MembershipManager<A> {
             .clone()
     }
 
-    fn view(&mut self, membership: &Membership, answers: Vec<Hello>) -> View {
+    fn build_view(
+        &mut self,
+        membership: &Membership,
+        responses: Vec<HelloResponse>,
+    ) -> ClusterView {
         let now = runtime::clock::now();
-        let answering: BTreeSet<NodeId> = answers.iter().map(|hello| hello.node_id).collect();
-        self.silent_since.retain(|id, _| !answering.contains(id));
+        let responding: BTreeSet<NodeId> = responses.iter().map(|hello| hello.node_id).collect();
+        self.unreachable_since
+            .retain(|id, _| !responding.contains(id));
         for (id, _) in membership.nodes() {
-            if !answering.contains(id) {
-                self.silent_since.entry(*id).or_insert(now);
+            if !responding.contains(id) {
+                self.unreachable_since.entry(*id).or_insert(now);
             }
         }
-        let own = self.links.store.node_id();
+        let own = self.handle.store.node_id();
         let mut caught_up = BTreeSet::from([own]);
-        let metrics = self.links.raft.metrics();
+        let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
         for (id, matched) in metrics.replication.iter().flatten() {
-            if matched.is_some_and(|it| it.index().saturating_add(LAG) >= last) {
+            if matched.is_some_and(|it| it.index().saturating_add(MAX_REPLICATION_LAG) >= last) {
                 caught_up.insert(*id);
             }
         }
         let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
-        let silent = self.silent_since.iter();
+        let silent = self.unreachable_since.iter();
         let silent = silent.map(|(id, since)| (*id, now.duration_since(*since)));
-        View {
-            own,
+        ClusterView {
+            own_id: own,
             voters: membership.voter_ids().collect(),
             nodes: nodes.collect(),
             joint: membership.get_joint_config().len() > 1,
-            answers,
+            responses,
             caught_up,
-            silent: silent.collect(),
-            voter_replacement: self.links.timing.voter_replacement,
+            unreachable_for: silent.collect(),
+            voter_replacement: self.handle.timing.voter_replacement,
         }
     }
 
     /// Applies one membership change and returns whether it was committed.
-    async fn take(&self, step: Step, view: &View) -> bool {
-        tell!(&messages::COOPERATION_CHANGED, ?step);
-        let raft = &self.links.raft;
+    async fn apply_step(&self, step: MembershipStep, view: &ClusterView) -> bool {
+        log_event!(&messages::MEMBERSHIP_CHANGED, ?step);
+        let raft = &self.handle.raft;
         // Retain demoted voters as learners.
         let change = |members| raft.change_membership(members, true);
         let result = match step {
-            Step::FinishJoint => {
+            MembershipStep::FinishJoint => {
                 let goal = self.membership().get_joint_config().last().cloned();
                 change(ChangeMembers::ReplaceAllVoters(goal.unwrap_or_default())).await
             }
-            Step::AddLearner(id, node) => raft.add_learner(id, node, false).await,
-            Step::Succeed { lost, successor } => {
+            MembershipStep::AddLearner(id, node) => raft.add_learner(id, node, false).await,
+            MembershipStep::ReplaceVoter { lost, successor } => {
                 let mut voters = view.voters.clone();
                 voters.remove(&lost);
                 voters.insert(successor);
                 raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
                     .await
             }
-            Step::Remove(id) => change(ChangeMembers::RemoveNodes([id].into())).await,
-            Step::Voters(voters) => change(ChangeMembers::ReplaceAllVoters(voters)).await,
-            Step::Describe(id, node) => change(ChangeMembers::SetNodes([(id, node)].into())).await,
-            Step::Retire(retired) => change(ChangeMembers::SetNodes(records(view, retired))).await,
+            MembershipStep::Remove(id) => change(ChangeMembers::RemoveNodes([id].into())).await,
+            MembershipStep::SetVoters(voters) => {
+                change(ChangeMembers::ReplaceAllVoters(voters)).await
+            }
+            MembershipStep::UpdateNode(id, node) => {
+                change(ChangeMembers::SetNodes([(id, node)].into())).await
+            }
+            MembershipStep::Retire(retired) => {
+                change(ChangeMembers::SetNodes(nodes_with_retired_list(
+                    view, retired,
+                )))
+                .await
+            }
         };
         // The change can fail if leadership is lost. The next leader then plans again from the
         // current state.
@@ -313,11 +340,14 @@ impl<A: Application> MembershipManager<A> {
 
 /// Returns the node records to update so that only the leader's record holds the list of removed
 /// nodes.
-fn records(view: &View, retired: Vec<Retired>) -> BTreeMap<NodeId, KeyServerNode> {
+fn nodes_with_retired_list(
+    view: &ClusterView,
+    retired: Vec<RetiredNode>,
+) -> BTreeMap<NodeId, KeyServerNode> {
     let mut changed = view.nodes.clone();
-    changed.retain(|id, node| *id == view.own || !node.retired.is_empty());
+    changed.retain(|id, node| *id == view.own_id || !node.retired.is_empty());
     changed.values_mut().for_each(|node| node.retired.clear());
-    if let Some(own) = changed.get_mut(&view.own) {
+    if let Some(own) = changed.get_mut(&view.own_id) {
         own.retired = retired;
     }
     changed

@@ -22,11 +22,13 @@ pub mod state_machine;
 pub mod transport;
 mod witnesses;
 
-pub use consensus::{Consensus, ConsensusError, Settings};
+pub use consensus::{Consensus, ConsensusError, ConsensusSettings};
 pub use election::Witnesses;
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
-pub use handles::{Links, Timing};
-pub use plan::{Obstacle, Step, View, desired_voters, next_step, removal_step};
+pub use handles::{RaftHandle, Timing};
+pub use plan::{
+    ClusterView, MembershipStep, RemovalBlocker, desired_voters, next_step, removal_step,
+};
 pub use proposal::ProposeError;
 pub use removal::RemovalError;
 pub use role::Role;

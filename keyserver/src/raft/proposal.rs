@@ -5,12 +5,14 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
-use super::handles::Links;
+use super::handles::RaftHandle;
 use super::state_machine::Application;
-use super::transport::{Answer, Applied, CallError, Lane, ProposalRefusal, Request};
-use crate::raft_types::CommandOctets;
+use super::transport::{
+    AppliedCommand, CallError, Channel, PeerRequest, PeerResponse, ProposalFailure,
+};
+use crate::raft_types::CommandBytes;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An error proposing a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,58 +26,58 @@ pub enum ProposeError {
     Unknown(String),
 }
 
-impl<A: Application> Links<A> {
+impl<A: Application> RaftHandle<A> {
     /// Sends `command` to the leader and waits until it is committed and applied. A
     /// [`ProposeError`] means that the command was not proposed or that its outcome is unknown.
     pub async fn propose(
         &self,
-        command: CommandOctets,
+        command: CommandBytes,
         timeout: Duration,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<AppliedCommand, ProposeError> {
         let deadline = runtime::clock::now() + timeout;
         loop {
-            let left = deadline.saturating_duration_since(runtime::clock::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(runtime::clock::now());
+            if remaining.is_zero() {
                 return Err(ProposeError::NoPrimary);
             }
-            if let Some(result) = self.attempt(command.clone(), left).await {
+            if let Some(result) = self.try_propose(command.clone(), remaining).await {
                 return result;
             }
-            tokio::time::sleep(PAUSE.min(left)).await;
+            tokio::time::sleep(RETRY_INTERVAL.min(remaining)).await;
         }
     }
 
     /// Makes one attempt to propose `command`. Returns `None` if nothing was proposed and a retry
     /// may succeed.
-    async fn attempt(
+    async fn try_propose(
         &self,
-        command: CommandOctets,
-        left: Duration,
-    ) -> Option<Result<Applied, ProposeError>> {
-        let unknown = |why: &str| Err(ProposalRefusal::Unknown(why.to_owned()));
+        command: CommandBytes,
+        remaining: Duration,
+    ) -> Option<Result<AppliedCommand, ProposeError>> {
+        let unknown = |reason: &str| Err(ProposalFailure::Unknown(reason.to_owned()));
         let result = if self.raft.is_leader() {
-            let written = tokio::time::timeout(left, self.write_if_accepted(command)).await;
+            let written = tokio::time::timeout(remaining, self.write_if_accepted(command)).await;
             written.unwrap_or_else(|_| unknown("timed out waiting for a majority"))
         } else {
             let (leader, node) = self
                 .leader()
                 .filter(|(id, _)| *id != self.store.node_id())?;
-            let (address, request) = (&node.raft_address, Request::Propose(command));
+            let (address, request) = (&node.raft_address, PeerRequest::Propose(command));
             match self
                 .peers
-                .call(address, Lane::Proposals, leader, request, left)
+                .call(address, Channel::Proposals, leader, request, remaining)
                 .await
             {
-                Ok(Answer::Propose(result)) => result,
+                Ok(PeerResponse::Propose(result)) => result,
                 Ok(_) => unknown("unexpected response type from the primary"),
-                Err(CallError::Unreachable(_) | CallError::Refused(_)) => return None,
+                Err(CallError::Unreachable(_) | CallError::Rejected(_)) => return None,
                 Err(error) => unknown(&error.to_string()),
             }
         };
         match result {
             Ok(applied) => Some(Ok(applied)),
-            Err(ProposalRefusal::NotLeader) => None,
-            Err(ProposalRefusal::Unknown(why)) => Some(Err(ProposeError::Unknown(why))),
+            Err(ProposalFailure::NotLeader) => None,
+            Err(ProposalFailure::Unknown(reason)) => Some(Err(ProposeError::Unknown(reason))),
         }
     }
 
@@ -83,26 +85,29 @@ impl<A: Application> Links<A> {
     /// finished becoming the primary.
     pub(super) async fn write_if_accepted(
         &self,
-        command: CommandOctets,
-    ) -> Result<Applied, ProposalRefusal> {
+        command: CommandBytes,
+    ) -> Result<AppliedCommand, ProposalFailure> {
         let term = self.raft.metrics().borrow_watched().current_term;
         if !self.application.accepts_commands(term) {
-            return Err(ProposalRefusal::NotLeader);
+            return Err(ProposalFailure::NotLeader);
         }
         self.write(command).await
     }
 
     /// Proposes `command` on this node and waits for the result without a timeout.
-    pub(crate) async fn write(&self, command: CommandOctets) -> Result<Applied, ProposalRefusal> {
+    pub(crate) async fn write(
+        &self,
+        command: CommandBytes,
+    ) -> Result<AppliedCommand, ProposalFailure> {
         match self.raft.client_write(command).await {
-            Ok(written) => Ok(Applied {
+            Ok(written) => Ok(AppliedCommand {
                 index: written.log_id.index(),
                 outcome: written.data,
             }),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(ProposalRefusal::NotLeader)
+                Err(ProposalFailure::NotLeader)
             }
-            Err(error) => Err(ProposalRefusal::Unknown(error.to_string())),
+            Err(error) => Err(ProposalFailure::Unknown(error.to_string())),
         }
     }
 }

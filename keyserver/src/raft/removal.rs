@@ -11,10 +11,10 @@ pub enum RemovalError {
     #[error(
         "there is no key server {0:?} in the group; see the status for the list of key servers"
     )]
-    Unknown(String),
+    NotFound(String),
     /// The leader cannot remove itself.
     #[error("key server {0:?} is the leader and must transfer leadership before it can be removed")]
-    Leads(String),
+    IsLeader(String),
     /// The remaining voters cannot currently commit the removal.
     #[error("the removal is incomplete: {0}; repeat the request to resume it")]
     Unfinished(String),
@@ -22,9 +22,9 @@ pub enum RemovalError {
 
 /// A pending request to remove a key server.
 #[derive(Debug)]
-pub(super) struct Removal {
+pub(super) struct RemovalRequest {
     pub(super) name: String,
     /// Whether the key server was found and its removal has started.
-    pub(super) begun: bool,
+    pub(super) started: bool,
     pub(super) reply: oneshot::Sender<Result<(), RemovalError>>,
 }

@@ -6,21 +6,24 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::watch;
 
-use super::handles::Links;
+use super::handles::RaftHandle;
 use super::role::Role;
 use super::state_machine::Application;
 use crate::messages;
 use crate::raft::state_machine::Raft;
 
 /// Watches the Raft state and publishes role changes until the node stops.
-pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Sender<Role>) {
-    let (raft, lease) = (&links.raft, links.timing.election_maximum);
+pub(super) async fn watch_role<A: Application>(
+    handle: RaftHandle<A>,
+    role_tx: watch::Sender<Role>,
+) {
+    let (raft, lease) = (&handle.raft, handle.timing.election_maximum);
     let mut metrics = raft.metrics();
     let mut confirmed: Option<(u64, u64, bool)> = None;
     let mut last_confirmed_term = None;
     let mut recovered = false;
     loop {
-        let (leads, term, running, empty) = {
+        let (is_leader, term, running, empty) = {
             let metrics = metrics.borrow_and_update();
             (
                 metrics.state.is_leader(),
@@ -30,21 +33,21 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
             )
         };
         if !running {
-            roles.send_if_modified(|role| set(role, Role::Joining));
+            role_tx.send_if_modified(|role| update_role(role, Role::Joining));
             return;
         }
-        let alone = raft.voter_ids().count() == 1;
-        let role = if leads {
+        let is_sole_voter = raft.voter_ids().count() == 1;
+        let role = if is_leader {
             // A joining node always passes through the replica role, even if it is elected
             // immediately.
             let replica = Role::Replica { primary: None };
-            roles.send_if_modified(|role| *role == Role::Joining && set(role, replica));
-            if confirmed.is_none_or(|(of, ..)| of != term) {
+            role_tx.send_if_modified(|role| *role == Role::Joining && update_role(role, replica));
+            if confirmed.is_none_or(|(confirmed_term, ..)| confirmed_term != term) {
                 confirmed = None;
-                if let Some(index) = confirm(raft, lease).await {
+                if let Some(index) = confirm_leadership(raft, lease).await {
                     let witnessed = match last_confirmed_term.replace(term) {
-                        Some(last) if last == term => links.is_followed_by_witnesses(term).await,
-                        _ => links.is_elected_by_witnesses(term).await,
+                        Some(last) if last == term => handle.is_followed_by_witnesses(term).await,
+                        _ => handle.is_elected_by_witnesses(term).await,
                     };
                     confirmed = Some((term, index, witnessed));
                 }
@@ -53,9 +56,10 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
             // reported role, so it allows twice the lease to avoid mistaking a busy host for a lost
             // quorum.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
-            let held = alone || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
+            let has_lease =
+                is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
-                Some((term, index, witnessed)) if held => Role::Primary {
+                Some((term, index, witnessed)) if has_lease => Role::Primary {
                     term,
                     index,
                     witnessed,
@@ -74,17 +78,17 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }
             if recovered {
-                let heard = links.heard.borrow().map(|heard| heard.at);
-                let lately =
-                    heard.is_some_and(|at| runtime::clock::now().duration_since(at) < lease * 2);
-                let primary = links.leader().filter(|_| lately).map(|(_, node)| node);
+                let contact = handle.leader_contact.borrow().map(|contact| contact.at);
+                let is_recent =
+                    contact.is_some_and(|at| runtime::clock::now().duration_since(at) < lease * 2);
+                let primary = handle.leader().filter(|_| is_recent).map(|(_, node)| node);
                 Role::Replica { primary }
             } else {
                 Role::Joining
             }
         };
         recovered |= confirmed.is_some();
-        roles.send_if_modified(|current| set(current, role));
+        role_tx.send_if_modified(|current| update_role(current, role));
         // Also wake periodically, because the lease can expire without a change in the Raft
         // metrics.
         tokio::select! {
@@ -94,10 +98,10 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
     }
 }
 
-fn set(current: &mut Role, new: Role) -> bool {
+fn update_role(current: &mut Role, new: Role) -> bool {
     let differs = *current != new;
     if differs {
-        runtime::tell!(&messages::ROLE_CHANGED, from = %current, to = %new);
+        runtime::log_event!(&messages::ROLE_CHANGED, from = %current, to = %new);
         *current = new;
     }
     differs
@@ -105,8 +109,8 @@ fn set(current: &mut Role, new: Role) -> bool {
 
 /// Confirms leadership with a majority (ReadIndex) and waits until all committed entries are
 /// applied. Returns the read index.
-async fn confirm<A: Application>(raft: &Raft<A>, lease: Duration) -> Option<u64> {
-    let proof = raft.ensure_linearizable(ReadPolicy::ReadIndex);
-    let read = tokio::time::timeout(lease, proof).await.ok()?.ok()?;
+async fn confirm_leadership<A: Application>(raft: &Raft<A>, lease: Duration) -> Option<u64> {
+    let confirmation = raft.ensure_linearizable(ReadPolicy::ReadIndex);
+    let read = tokio::time::timeout(lease, confirmation).await.ok()?.ok()?;
     Some(read.index())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::MOST;
+use super::plan::MAX_KEY_SERVERS;
 use crate::raft_types::KeyServerNode;
 
 /// A key server listed in `cooperative.initialMembers`.
@@ -19,7 +19,7 @@ pub struct InitialMember {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// Node information that this key server advertises to its peers.
-    pub own: KeyServerNode,
+    pub local_node: KeyServerNode,
     /// Key servers that bootstrap the cluster, in configuration order.
     pub initial_members: Vec<InitialMember>,
 }
@@ -27,14 +27,14 @@ pub struct Roster {
 impl Roster {
     /// Returns the name of the key server that bootstraps the cluster, or an empty string if no key
     /// server is configured.
-    pub fn founder(&self) -> &str {
+    pub fn bootstrap_node(&self) -> &str {
         self.initial_members
             .first()
             .map_or("", |member| member.name.as_str())
     }
 
     /// Returns whether `name` is a configured key server.
-    pub fn names(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         self.initial_members
             .iter()
             .any(|member| member.name == name)
@@ -43,45 +43,50 @@ impl Roster {
     /// Returns whether a key server with this name and Raft address may join: it is either
     /// configured or a replica of the same StatefulSet. During a scale-up, new replicas start
     /// before the updated configuration reaches all key servers.
-    pub fn admits(&self, name: &str, address: &str) -> bool {
-        self.names(name) || name == self.own.name || self.is_replica(name, address)
+    pub fn allows_peer(&self, name: &str, address: &str) -> bool {
+        self.contains(name)
+            || name == self.local_node.name
+            || self.is_sibling_replica(name, address)
     }
 
     /// Returns whether a peer claiming `name` may be contacted at its advertised `address`. A
     /// configured key server must use its configured address, so that no other peer can impersonate
     /// it while it is down.
-    pub(super) fn finds(&self, name: &str, address: &str) -> bool {
+    pub(super) fn allows_address(&self, name: &str, address: &str) -> bool {
         let named = |member: &InitialMember| member.name == name && member.address == address;
         self.initial_members.iter().any(named)
-            || (!self.names(name) && self.is_replica(name, address))
+            || (!self.contains(name) && self.is_sibling_replica(name, address))
     }
 
     /// Returns whether `name` and `address` belong to the same StatefulSet as this node, such as
     /// `wan-ks-3` at `wan-ks-3.DOMAIN:PORT` for `wan-ks-0`. Only the StatefulSet's pods can have
     /// such a DNS name.
-    fn is_replica(&self, name: &str, address: &str) -> bool {
+    fn is_sibling_replica(&self, name: &str, address: &str) -> bool {
         let set = |name: &str| {
             let (set, ordinal) = name.rsplit_once('-')?;
             let number: usize = ordinal.parse().ok()?;
-            (number < MOST && number.to_string() == ordinal).then(|| set.to_owned())
+            (number < MAX_KEY_SERVERS && number.to_string() == ordinal).then(|| set.to_owned())
         };
-        let place = self.own.raft_address.strip_prefix(&self.own.name);
-        let place = place.filter(|place| place.starts_with('.'));
+        let suffix = self
+            .local_node
+            .raft_address
+            .strip_prefix(&self.local_node.name);
+        let suffix = suffix.filter(|suffix| suffix.starts_with('.'));
         set(name).is_some()
-            && set(name) == set(&self.own.name)
-            && place.is_some_and(|place| address.strip_prefix(name) == Some(place))
+            && set(name) == set(&self.local_node.name)
+            && suffix.is_some_and(|suffix| address.strip_prefix(name) == Some(suffix))
     }
 
     /// Returns the configured key servers, excluding this node.
-    pub fn others(&self) -> impl Iterator<Item = &InitialMember> {
+    pub fn peers(&self) -> impl Iterator<Item = &InitialMember> {
         self.initial_members
             .iter()
-            .filter(|member| member.name != self.own.name)
+            .filter(|member| member.name != self.local_node.name)
     }
 
     /// Returns the Raft addresses of the configured key servers, excluding this node.
-    pub(super) fn addresses(&self) -> BTreeSet<String> {
-        self.others().map(|member| member.address.clone()).collect()
+    pub(super) fn peer_addresses(&self) -> BTreeSet<String> {
+        self.peers().map(|member| member.address.clone()).collect()
     }
 }
 
@@ -96,7 +101,7 @@ mod tests {
             priority: 100,
         };
         Roster {
-            own: KeyServerNode {
+            local_node: KeyServerNode {
                 name: name.to_owned(),
                 raft_address: address.to_owned(),
                 ..KeyServerNode::default()
@@ -106,11 +111,11 @@ mod tests {
     }
 
     #[test]
-    fn the_next_replica_of_a_set_is_admitted_at_its_own_place_and_nobody_else_unnamed() {
+    fn allows_only_configured_peers_and_sibling_replicas() {
         let set = roster("wan-ks-0", "wan-ks-0.wan-ks.shop.svc:9443");
         let at = |name: &str| format!("{name}.wan-ks.shop.svc:9443");
         for name in ["wan-ks-0", "wan-ks-1", "wan-ks-7", "other"] {
-            assert!(set.admits(name, &at(name)), "{name}");
+            assert!(set.allows_peer(name, &at(name)), "{name}");
         }
         for name in [
             "wan-ks-8",
@@ -121,7 +126,7 @@ mod tests {
             "lan-ks-1",
             "",
         ] {
-            assert!(!set.admits(name, &at(name)), "{name}");
+            assert!(!set.allows_peer(name, &at(name)), "{name}");
         }
         for address in [
             "foreign_peer.wan-ks.shop.svc:9443",
@@ -129,17 +134,17 @@ mod tests {
             "wan-ks-3.wan-ks.shop.svc:9444",
             "192.0.2.8:9443",
         ] {
-            assert!(!set.admits("wan-ks-3", address), "{address}");
+            assert!(!set.allows_peer("wan-ks-3", address), "{address}");
         }
-        assert!(set.finds("wan-ks-3", &at("wan-ks-3")));
-        assert!(set.finds("other", "192.0.2.7:9443"));
+        assert!(set.allows_address("wan-ks-3", &at("wan-ks-3")));
+        assert!(set.allows_address("other", "192.0.2.7:9443"));
         assert!(
-            !set.finds("other", "192.0.2.8:9443"),
+            !set.allows_address("other", "192.0.2.8:9443"),
             "a configured peer must use its configured address"
         );
         // Outside a StatefulSet, only explicitly listed key servers are allowed.
         let alone = roster("ks-0", "192.0.2.1:9443");
-        assert!(!alone.admits("ks-1", "192.0.2.2:9443"));
-        assert!(alone.admits("other", "192.0.2.7:9443"));
+        assert!(!alone.allows_peer("ks-1", "192.0.2.2:9443"));
+        assert!(alone.allows_peer("other", "192.0.2.7:9443"));
     }
 }

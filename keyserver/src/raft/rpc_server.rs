@@ -8,186 +8,207 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use prometheus_client::metrics::counter::Counter;
 use runtime::lock;
-use runtime::log_limiter::Seldom;
-use runtime::tell;
+use runtime::log_event;
+use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::transport::Heard;
+use super::transport::LeaderContact;
 use super::transport::frame::{
-    ANYONE, Answer, Body, Frame, Hello, Introduction, Refusal, Request, SnapshotChunk,
+    ANY_NODE, Body, Frame, HelloResponse, Introduction, PeerRejection, PeerRequest, PeerResponse,
+    SnapshotChunk,
 };
 use crate::messages;
-use crate::raft::Links;
+use crate::raft::RaftHandle;
 use crate::raft::foreign_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
-use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, Types, retired};
+use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotBytes, Types, retired_nodes};
 
-const LONGEST_SNAPSHOT: usize = 1 << 30;
+const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// Handler for incoming Raft requests.
-pub(super) struct Service<A: Application> {
-    pub(super) links: Links<A>,
+pub(super) struct RaftService<A: Application> {
+    pub(super) handle: RaftHandle<A>,
     /// Time and sender of the last message received from the leader.
-    heard: watch::Sender<Option<Heard>>,
+    leader_contact: watch::Sender<Option<LeaderContact>>,
     /// Counter of connections and messages rejected because the sender is not a key server of this
     /// cluster.
-    pub(super) refused: Counter,
+    pub(super) peers_rejected: Counter,
     /// Rate limiter for log messages about rejected connections.
-    pub(super) refusals: Seldom,
-    transfers: Mutex<HashMap<NodeId, Transfer>>,
+    pub(super) rejection_log_limiter: LogRateLimiter,
+    transfers: Mutex<HashMap<NodeId, SnapshotTransfer>>,
 }
 
 /// A snapshot that is being received.
-struct Transfer {
+struct SnapshotTransfer {
     id: u64,
-    octets: Zeroizing<Vec<u8>>,
+    bytes: Zeroizing<Vec<u8>>,
 }
 
-impl<A: Application> Service<A> {
+impl<A: Application> RaftService<A> {
     /// Creates a service that publishes leader messages to `leader_contact` and counts rejections
     /// in `peers_rejected`.
     pub(crate) fn new(
-        links: Links<A>,
-        heard: watch::Sender<Option<Heard>>,
-        refused: Counter,
+        handle: RaftHandle<A>,
+        leader_contact: watch::Sender<Option<LeaderContact>>,
+        peers_rejected: Counter,
     ) -> Self {
         Self {
-            links,
-            heard,
-            refused,
-            refusals: Seldom::default(),
+            handle,
+            leader_contact,
+            peers_rejected,
+            rejection_log_limiter: LogRateLimiter::default(),
             transfers: Mutex::default(),
         }
     }
 
     /// Records a rejected key server and the ID of its cluster. Returns whether the peer is new or
     /// its cluster ID changed.
-    fn note_stranger(&self, stranger: &Introduction, incarnation: Option<Incarnation>) -> bool {
+    fn record_foreign_peer(
+        &self,
+        foreign: &Introduction,
+        incarnation: Option<Incarnation>,
+    ) -> bool {
         let foreign_peer = ForeignPeer {
-            name: stranger.node.name.clone(),
-            address: stranger.node.raft_address.clone(),
+            name: foreign.node.name.clone(),
+            address: foreign.node.raft_address.clone(),
             incarnation,
-            signing_keys: stranger.signing_keys.clone(),
+            signing_keys: foreign.signing_keys.clone(),
         };
-        self.links
+        self.handle
             .foreign_peers
-            .note(runtime::clock::now(), foreign_peer)
+            .record(runtime::clock::now(), foreign_peer)
     }
 
     /// Records a join request if the configuration allows the sender to join.
-    fn receive(&self, newcomer: Introduction) {
-        let (name, address) = (&newcomer.node.name, &newcomer.node.raft_address);
-        let (found, admitted) = {
-            let roster = self.links.roster.borrow();
-            (roster.finds(name, address), roster.admits(name, address))
+    fn handle_join_request(&self, joining: Introduction) {
+        let (name, address) = (&joining.node.name, &joining.node.raft_address);
+        let (address_allowed, peer_allowed) = {
+            let roster = self.handle.roster.borrow();
+            (
+                roster.allows_address(name, address),
+                roster.allows_peer(name, address),
+            )
         };
-        if found {
-            self.links
+        if address_allowed {
+            self.handle
                 .join_requests
-                .note(runtime::clock::now(), newcomer.node);
-        } else if !admitted {
-            self.refused.inc();
-            if self.note_stranger(&newcomer, None) {
-                tell!(&messages::PEER_NOT_CONFIGURED, peer = name, address);
+                .record(runtime::clock::now(), joining.node);
+        } else if !peer_allowed {
+            self.peers_rejected.inc();
+            if self.record_foreign_peer(&joining, None) {
+                log_event!(&messages::PEER_NOT_CONFIGURED, peer = name, address);
             }
         }
     }
 
     /// Counts a request of `received` bytes and its response of `sent` bytes, if the sender is a
     /// cluster member.
-    pub(super) fn count(&self, sender: NodeId, received: usize, sent: usize) {
-        let metrics = self.links.raft.metrics();
+    pub(super) fn record_traffic(&self, sender: NodeId, received: usize, sent: usize) {
+        let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         if let Some(node) = metrics.membership_config.get_node(&sender) {
-            let meter = self.links.peers.meters().of(&node.raft_address);
-            meter.received(received);
-            meter.sent(sent);
+            let counter = self.handle.peers.traffic().for_peer(&node.raft_address);
+            counter.record_received(received);
+            counter.record_sent(sent);
         }
     }
 
     /// Handles a request received from `source`.
-    pub(super) async fn handle(&self, frame: Frame, source: IpAddr) -> Result<Answer, Refusal> {
+    pub(super) async fn handle_frame(
+        &self,
+        frame: Frame,
+        source: IpAddr,
+    ) -> Result<PeerResponse, PeerRejection> {
         let Body::Request(request) = frame.body else {
-            return Err(Refusal::SnapshotOrder);
+            return Err(PeerRejection::SnapshotOrder);
         };
-        let identity = self.links.store.identity();
+        let identity = self.handle.store.identity();
         if let (Some(own), Some(theirs)) = (identity.incarnation, frame.incarnation)
             && own != theirs
         {
-            self.refused.inc();
-            if let Request::Hello(Some(stranger)) = *request
-                && self.note_stranger(&stranger, Some(theirs))
+            self.peers_rejected.inc();
+            if let PeerRequest::Hello(Some(foreign)) = *request
+                && self.record_foreign_peer(&foreign, Some(theirs))
             {
-                let (peer, address) = (stranger.node.name, stranger.node.raft_address);
-                tell!(&messages::PEER_FOREIGN, %own, %theirs, peer, address);
+                let (peer, address) = (foreign.node.name, foreign.node.raft_address);
+                log_event!(&messages::PEER_FOREIGN, %own, %theirs, peer, address);
             }
-            return Err(Refusal::Incarnation(own));
+            return Err(PeerRejection::Incarnation(own));
         }
-        if self.removed(frame.sender) {
-            self.refused.inc();
-            return Err(Refusal::Removed);
+        if self.is_removed(frame.sender) {
+            self.peers_rejected.inc();
+            return Err(PeerRejection::Removed);
         }
-        if let Request::Hello(introduction) = *request {
+        if let PeerRequest::Hello(introduction) = *request {
             if let (None, Some(incarnation)) = (identity.incarnation, frame.incarnation) {
-                self.links
+                self.handle
                     .join_requests
-                    .heard_formed(runtime::clock::now(), incarnation);
+                    .record_existing_cluster(runtime::clock::now(), incarnation);
             }
             if let Some(peer) = &introduction {
-                self.links
+                self.handle
                     .peers
-                    .sightings()
-                    .note(&peer.node.raft_address, source);
+                    .peer_addresses()
+                    .record(&peer.node.raft_address, source);
             }
-            if let Some(newcomer) = introduction.filter(|it| it.newcomer) {
-                self.receive(*newcomer);
+            if let Some(joining) = introduction.filter(|it| it.newcomer) {
+                self.handle_join_request(*joining);
             }
-            return Ok(Answer::Hello(self.hello().await?));
+            return Ok(PeerResponse::Hello(self.hello().await?));
         }
-        if frame.target != ANYONE && frame.target != identity.node_id {
-            return Err(Refusal::OtherNode(identity.node_id));
+        if frame.target != ANY_NODE && frame.target != identity.node_id {
+            return Err(PeerRejection::OtherNode(identity.node_id));
         }
-        let incarnation = frame.incarnation.ok_or(Refusal::NoIncarnation)?;
+        let incarnation = frame.incarnation.ok_or(PeerRejection::NoIncarnation)?;
         // A node without state joins the first cluster that sends it a Raft request. The transport
         // has already authenticated the sender.
-        let adopted = self.links.store.adopt(incarnation).await;
-        adopted.map_err(|error| Refusal::Store(error.to_string()))?;
-        self.consensus(frame.sender, *request).await
+        let adopted = self.handle.store.set_incarnation(incarnation).await;
+        adopted.map_err(|error| PeerRejection::Store(error.to_string()))?;
+        self.dispatch(frame.sender, *request).await
     }
 
-    async fn consensus(&self, sender: NodeId, request: Request) -> Result<Answer, Refusal> {
-        let raft = &self.links.raft;
+    async fn dispatch(
+        &self,
+        sender: NodeId,
+        request: PeerRequest,
+    ) -> Result<PeerResponse, PeerRejection> {
+        let raft = &self.handle.raft;
         Ok(match request {
-            Request::Hello(_) => Answer::Hello(self.hello().await?),
-            Request::Append(request) => {
+            PeerRequest::Hello(_) => PeerResponse::Hello(self.hello().await?),
+            PeerRequest::Append(request) => {
                 if self.contradicts_committed(&request) {
-                    self.links.diverged.send_replace(true);
-                    return Err(stopped("the Raft log has diverged and will be discarded"));
+                    self.handle.diverged.send_replace(true);
+                    return Err(stopped_error(
+                        "the Raft log has diverged and will be discarded",
+                    ));
                 }
-                let answer = raft.append_entries(request).await.map_err(stopped)?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                let reply = raft.append_entries(request).await.map_err(stopped_error)?;
+                if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
-                    self.heard.send_replace(Some(Heard { at, leader: sender }));
+                    self.leader_contact
+                        .send_replace(Some(LeaderContact { at, leader: sender }));
                 }
-                Answer::Append(answer)
+                PeerResponse::Append(reply)
             }
-            Request::Vote(vote) => {
-                let is_witness = self.links.application.is_current();
-                let mut response = raft.vote(vote).await.map_err(stopped)?;
+            PeerRequest::Vote(vote) => {
+                let is_witness = self.handle.application.is_current();
+                let mut response = raft.vote(vote).await.map_err(stopped_error)?;
                 response.last_log_id = response.last_log_id.filter(|_| is_witness);
-                Answer::Vote(response)
+                PeerResponse::Vote(response)
             }
-            Request::PreVote(vote) => Answer::PreVote(raft.pre_vote(vote).await.map_err(stopped)?),
-            Request::TransferLeader(request) => {
+            PeerRequest::PreVote(vote) => {
+                PeerResponse::PreVote(raft.pre_vote(vote).await.map_err(stopped_error)?)
+            }
+            PeerRequest::TransferLeader(request) => {
                 let term = request.from_leader().leader_id.term;
-                self.links.witnesses.record_transfer(sender, term);
-                let answer = raft.handle_transfer_leader(request).await;
-                Answer::TransferLeader(answer.map_err(stopped)?)
+                self.handle.witnesses.record_transfer(sender, term);
+                let reply = raft.handle_transfer_leader(request).await;
+                PeerResponse::TransferLeader(reply.map_err(stopped_error)?)
             }
-            Request::Snapshot(chunk) => self.snapshot(sender, chunk).await?,
-            Request::Propose(command) => {
-                Answer::Propose(self.links.write_if_accepted(command).await)
+            PeerRequest::Snapshot(chunk) => self.receive_snapshot_chunk(sender, chunk).await?,
+            PeerRequest::Propose(command) => {
+                PeerResponse::Propose(self.handle.write_if_accepted(command).await)
             }
         })
     }
@@ -196,74 +217,88 @@ impl<A: Application> Service<A> {
     /// committed here. This can happen only if the key servers that elected the leader were
     /// restored from snapshots.
     fn contradicts_committed(&self, request: &AppendEntriesRequest<Types>) -> bool {
-        let Some(committed) = self.links.store.committed() else {
+        let Some(committed) = self.handle.store.committed() else {
             return false;
         };
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let mut ids = request.prev_log_id.into_iter().chain(entries);
         ids.any(|id| id.index() <= committed.index() && id > committed)
-            && request.vote >= self.links.raft.metrics().borrow_watched().vote
+            && request.vote >= self.handle.raft.metrics().borrow_watched().vote
     }
 
     /// Returns whether the local membership records `sender` as removed by an administrator.
-    fn removed(&self, sender: NodeId) -> bool {
-        let metrics = self.links.raft.metrics();
+    fn is_removed(&self, sender: NodeId) -> bool {
+        let metrics = self.handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         membership.get_node(&sender).is_none()
-            && retired(membership).any(|retired| retired.node_id == sender)
+            && retired_nodes(membership).any(|retired| retired.node_id == sender)
     }
 
-    async fn hello(&self) -> Result<Hello, Refusal> {
-        let identity = self.links.store.identity();
+    async fn hello(&self) -> Result<HelloResponse, PeerRejection> {
+        let identity = self.handle.store.identity();
         let (node, founder) = {
-            let roster = self.links.roster.borrow();
-            (roster.own.clone(), roster.founder().to_owned())
+            let roster = self.handle.roster.borrow();
+            (
+                roster.local_node.clone(),
+                roster.bootstrap_node().to_owned(),
+            )
         };
-        Ok(Hello {
+        Ok(HelloResponse {
             node_id: identity.node_id,
             node,
             founder,
             incarnation: identity.incarnation,
-            initialised: self.links.raft.is_initialized().await.map_err(stopped)?,
+            initialised: self
+                .handle
+                .raft
+                .is_initialized()
+                .await
+                .map_err(stopped_error)?,
         })
     }
 
-    async fn snapshot(&self, sender: NodeId, chunk: SnapshotChunk) -> Result<Answer, Refusal> {
+    async fn receive_snapshot_chunk(
+        &self,
+        sender: NodeId,
+        chunk: SnapshotChunk,
+    ) -> Result<PeerResponse, PeerRejection> {
         let complete = {
             let mut transfers = lock(&self.transfers);
             if chunk.offset == 0 {
-                let (id, octets) = (chunk.transfer, Zeroizing::default());
-                transfers.insert(sender, Transfer { id, octets });
+                let (id, bytes) = (chunk.transfer, Zeroizing::default());
+                transfers.insert(sender, SnapshotTransfer { id, bytes });
             }
             let transfer = transfers
                 .get_mut(&sender)
                 .filter(|transfer| {
                     transfer.id == chunk.transfer
-                        && transfer.octets.len() as u64 == chunk.offset
-                        && transfer.octets.len() < LONGEST_SNAPSHOT
+                        && transfer.bytes.len() as u64 == chunk.offset
+                        && transfer.bytes.len() < MAX_SNAPSHOT_BYTES
                 })
-                .ok_or(Refusal::SnapshotOrder)?;
-            transfer.octets.extend_from_slice(chunk.data.as_slice());
+                .ok_or(PeerRejection::SnapshotOrder)?;
+            transfer.bytes.extend_from_slice(chunk.data.as_slice());
             if !chunk.last {
-                return Ok(Answer::Snapshot(None));
+                return Ok(PeerResponse::Snapshot(None));
             }
             transfers.remove(&sender)
         };
-        let mut octets = complete.ok_or(Refusal::SnapshotOrder)?.octets;
+        let mut bytes = complete.ok_or(PeerRejection::SnapshotOrder)?.bytes;
         let snapshot = Snapshot {
             meta: chunk.meta,
-            snapshot: SnapshotOctets::new(std::mem::take(&mut *octets)),
+            snapshot: SnapshotBytes::new(std::mem::take(&mut *bytes)),
         };
         let installed = self
-            .links
+            .handle
             .raft
             .install_full_snapshot(chunk.vote, snapshot)
             .await;
-        Ok(Answer::Snapshot(Some(installed.map_err(stopped)?)))
+        Ok(PeerResponse::Snapshot(Some(
+            installed.map_err(stopped_error)?,
+        )))
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Refusal {
-    Refusal::Stopped(error.to_string())
+fn stopped_error(error: impl std::fmt::Display) -> PeerRejection {
+    PeerRejection::Stopped(error.to_string())
 }

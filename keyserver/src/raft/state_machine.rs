@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use crate::raft_types::{
-    CommandOctets, LogId, OutcomeOctets, Snapshot, SnapshotMeta, SnapshotOctets, StoredMembership,
+    CommandBytes, LogId, OutcomeBytes, Snapshot, SnapshotBytes, SnapshotMeta, StoredMembership,
     Types,
 };
 use crate::storage::Store;
@@ -24,7 +24,7 @@ pub type Raft<A> = openraft::Raft<Types, StateMachine<A>>;
 pub enum ApplicationError {
     /// The task that owns the application state has exited.
     #[error("the state machine task has exited")]
-    Ended,
+    Stopped,
     /// A committed command could not be decoded. Skipping it would make this node's state diverge
     /// from its peers.
     #[error(
@@ -43,8 +43,8 @@ pub trait Application: Clone + Send + Sync + 'static {
     fn apply(
         &mut self,
         index: u64,
-        command: &CommandOctets,
-    ) -> impl Future<Output = Result<OutcomeOctets, ApplicationError>> + Send;
+        command: &CommandBytes,
+    ) -> impl Future<Output = Result<OutcomeBytes, ApplicationError>> + Send;
 
     /// Returns whether the application has seen the state of a working primary since this process
     /// started.
@@ -55,14 +55,13 @@ pub trait Application: Clone + Send + Sync + 'static {
     fn accepts_commands(&self, term: u64) -> bool;
 
     /// Serializes the replicated state as of the last applied command.
-    fn snapshot(&mut self)
-    -> impl Future<Output = Result<SnapshotOctets, ApplicationError>> + Send;
+    fn snapshot(&mut self) -> impl Future<Output = Result<SnapshotBytes, ApplicationError>> + Send;
 
     /// Replaces the replicated state with a snapshot taken at log index `index`.
     fn restore(
         &mut self,
         index: u64,
-        snapshot: SnapshotOctets,
+        snapshot: SnapshotBytes,
     ) -> impl Future<Output = Result<(), ApplicationError>> + Send;
 }
 
@@ -87,7 +86,7 @@ impl<A: Application> StateMachine<A> {
 }
 
 impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
-    type SnapshotData = SnapshotOctets;
+    type SnapshotData = SnapshotBytes;
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
@@ -107,9 +106,9 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
                     .map_err(io::Error::other)?,
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-                    OutcomeOctets::new(Vec::new())
+                    OutcomeBytes::new(Vec::new())
                 }
-                EntryPayload::Blank => OutcomeOctets::new(Vec::new()),
+                EntryPayload::Blank => OutcomeBytes::new(Vec::new()),
             };
             self.applied = Some(entry.log_id);
             if let Some(responder) = responder {
@@ -133,7 +132,7 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: SnapshotOctets,
+        snapshot: SnapshotBytes,
     ) -> Result<(), io::Error> {
         let index = meta.last_log_id.map_or(0, |id| id.index());
         let restored = self.application.restore(index, snapshot.clone()).await;
@@ -155,12 +154,12 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
 /// The state captured at one log index, ready to be stored as a snapshot.
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,
-    contents: Result<SnapshotOctets, ApplicationError>,
+    contents: Result<SnapshotBytes, ApplicationError>,
     store: Store,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
-    type SnapshotData = SnapshotOctets;
+    type SnapshotData = SnapshotBytes;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshot = self.contents.clone().map_err(io::Error::other)?;

@@ -14,27 +14,28 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 
 use super::election::Election;
-use super::handles::Links;
+use super::handles::RaftHandle;
 use super::state_machine::Application;
-use super::transport::{Answer, Lane, Request};
+use super::transport::{Channel, PeerRequest, PeerResponse};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
-impl<A: Application> Links<A> {
+impl<A: Application> RaftHandle<A> {
     /// Returns whether enough witnesses (voters known to have current state) voted for this node in
     /// `term`. Waits briefly for votes that arrive after the election was won.
     pub(super) async fn is_elected_by_witnesses(&self, term: u64) -> bool {
         let voters = self.voter_sets();
-        let own = self.store.node_id();
+        let own_id = self.store.node_id();
         let enough = |election: &Election| {
             let is_witness = |id: NodeId| {
                 election.term == term && election.voters.get(&id).is_some_and(|witness| *witness)
             };
             let transfer = election.transfer;
-            transfer.is_some_and(|(from, of)| of.checked_add(1) == Some(term) && is_witness(from))
-                || self.has_witnesses(&voters, is_witness)
+            transfer.is_some_and(|(from, from_term)| {
+                from_term.checked_add(1) == Some(term) && is_witness(from)
+            }) || self.has_witnesses(&voters, is_witness)
         };
         let complete = |election: &Election| {
-            let mut others = voters.iter().flatten().filter(|id| **id != own);
+            let mut others = voters.iter().flatten().filter(|id| **id != own_id);
             others.all(|id| election.term == term && election.voters.contains_key(id))
         };
         let mut election = self.witnesses.0.subscribe();
@@ -47,15 +48,15 @@ impl<A: Application> Links<A> {
     /// after it lost and regained its majority within `term`. Voters restored from snapshots may
     /// have no record of a leader that they elected in between.
     pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
-        let own = self.store.node_id();
+        let own_id = self.store.node_id();
         // A follower rejects this request without changing anything.
-        let request = || Request::Vote(VoteRequest::new(Vote::new(term, own), None));
-        let responses = self.call_others(&self.membership(), request).await;
+        let request = || PeerRequest::Vote(VoteRequest::new(Vote::new(term, own_id), None));
+        let responses = self.broadcast(&self.membership(), request).await;
         let witnesses = responses.into_iter().filter_map(|(id, response)| {
-            let Some(Answer::Vote(response)) = response else {
+            let Some(PeerResponse::Vote(response)) = response else {
                 return None;
             };
-            let follows = response.vote == Vote::new_committed(term, own);
+            let follows = response.vote == Vote::new_committed(term, own_id);
             (follows && response.last_log_id.is_some()).then_some(id)
         });
         let witnesses: Vec<NodeId> = witnesses.collect();
@@ -64,17 +65,17 @@ impl<A: Application> Links<A> {
 
     /// Sends a request to every other node in `membership`. The response is `None` for a node whose
     /// request fails or times out.
-    pub(super) async fn call_others(
+    pub(super) async fn broadcast(
         &self,
         membership: &StoredMembership,
-        request: impl Fn() -> Request,
-    ) -> Vec<(NodeId, Option<Answer>)> {
-        let (own, timeout) = (self.store.node_id(), self.timing.election_minimum);
-        let others = membership.nodes().filter(|(id, _)| **id != own);
+        request: impl Fn() -> PeerRequest,
+    ) -> Vec<(NodeId, Option<PeerResponse>)> {
+        let (own_id, timeout) = (self.store.node_id(), self.timing.election_minimum);
+        let others = membership.nodes().filter(|(id, _)| **id != own_id);
         let calls = others.map(async |(&id, node)| {
-            let call = self
-                .peers
-                .call(&node.raft_address, Lane::Control, id, request(), timeout);
+            let call =
+                self.peers
+                    .call(&node.raft_address, Channel::Control, id, request(), timeout);
             (id, call.await.ok())
         });
         join_all(calls).await
@@ -94,12 +95,16 @@ impl<A: Application> Links<A> {
         sets: &[BTreeSet<NodeId>],
         is_witness: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let (own, current) = (self.store.node_id(), self.application.is_current());
+        let (own_id, current) = (self.store.node_id(), self.application.is_current());
         sets.iter().all(|voters| {
-            let witnesses = voters
-                .iter()
-                .filter(|&&id| if id == own { current } else { is_witness(id) });
-            keyserver_core::leadership::in_every_majority(witnesses.count(), voters.len())
+            let witnesses = voters.iter().filter(|&&id| {
+                if id == own_id {
+                    current
+                } else {
+                    is_witness(id)
+                }
+            });
+            keyserver_core::leadership::intersects_every_majority(witnesses.count(), voters.len())
         })
     }
 }

@@ -4,57 +4,57 @@
 use std::collections::BTreeMap;
 
 use crds::admin::error::{ErrorBody, ErrorCode};
-use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
+use keyserver_core::server::{AdminError, AdminRequest, AdminResponse, AdminTicket};
 use runtime::entropy;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Links, Runner};
+use super::{RaftHandle, Runner};
 use crate::raft::Role;
 
 /// A closure that the admin API runs on the event loop task.
-pub type Question = Box<dyn FnOnce(&mut Runner, &Links) + Send>;
+pub type AdminCall = Box<dyn FnOnce(&mut Runner, &RaftHandle) + Send>;
 
 /// Handle through which the admin API sends requests to the event loop.
 #[derive(Clone)]
 pub struct RunnerHandle {
-    sender: mpsc::Sender<Question>,
+    sender: mpsc::Sender<AdminCall>,
 }
 
-type Outcome = Result<AdminAnswer, ErrorBody>;
+type ChangeResult = Result<AdminResponse, ErrorBody>;
 
 /// Response channels of admin changes that are waiting for a Raft commit.
-pub(super) type Pending = BTreeMap<AdminTicket, oneshot::Sender<Outcome>>;
+pub(super) type PendingChanges = BTreeMap<AdminTicket, oneshot::Sender<ChangeResult>>;
 
 impl RunnerHandle {
     /// Creates a handle and the event loop's receiver.
-    pub fn channel() -> (Self, mpsc::Receiver<Question>) {
+    pub fn channel() -> (Self, mpsc::Receiver<AdminCall>) {
         let (sender, receiver) = mpsc::channel(64);
         (Self { sender }, receiver)
     }
 
     /// Runs a closure on the event loop task and returns its result. Fails with
     /// [`ErrorCode::Internal`] if the event loop has exited.
-    pub(crate) async fn ask<T: Send + 'static>(
+    pub(crate) async fn call<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Runner, &Links) -> T + Send + 'static,
+        operation: impl FnOnce(&mut Runner, &RaftHandle) -> T + Send + 'static,
     ) -> Result<T, ErrorBody> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // Ignore a failed send, which means that the client is no longer waiting.
-        let question: Question =
-            Box::new(move |runner, links| drop(reply.send(question(runner, links))));
-        let sent = self.sender.send(question).await;
-        sent.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())
+        let operation: AdminCall =
+            Box::new(move |runner, handle| drop(reply.send(operation(runner, handle))));
+        let sent = self.sender.send(operation).await;
+        sent.map_err(|_| shutting_down_error())?;
+        response.await.map_err(|_| shutting_down_error())
     }
 
     /// Submits a change and waits until it is committed or rejected.
-    pub(crate) async fn change(&self, request: AdminRequest) -> Outcome {
-        let committed = self.ask(|runner, links| runner.change(links, request));
-        committed.await?.await.map_err(|_| stopping())?
+    pub(crate) async fn submit(&self, request: AdminRequest) -> ChangeResult {
+        let committed = self.call(|runner, handle| runner.start_change(handle, request));
+        committed.await?.await.map_err(|_| shutting_down_error())?
     }
 }
 
-fn stopping() -> ErrorBody {
+fn shutting_down_error() -> ErrorBody {
     ErrorBody {
         code: ErrorCode::Internal,
         message: "this key server is stopping; retry on another key server".to_owned(),
@@ -62,7 +62,7 @@ fn stopping() -> ErrorBody {
     }
 }
 
-impl Links {
+impl RaftHandle {
     /// Returns the primary's admin address, or `None` if the primary is unknown or is this key
     /// server.
     pub(crate) fn primary_admin_address(&self) -> Option<String> {
@@ -84,22 +84,27 @@ impl Links {
 }
 
 impl Runner {
-    fn change(&mut self, links: &Links, request: AdminRequest) -> oneshot::Receiver<Outcome> {
+    fn start_change(
+        &mut self,
+        handle: &RaftHandle,
+        request: AdminRequest,
+    ) -> oneshot::Receiver<ChangeResult> {
         let (reply, outcome) = oneshot::channel();
         let now = runtime::clock::now();
         match self.core.handle_admin(now, request, &mut entropy::fill) {
-            Ok(ticket) => drop(self.pending.insert(ticket, reply)),
-            Err(error) => drop(reply.send(Err(error.to_body(links.primary_admin_address())))),
+            Ok(ticket) => drop(self.pending_changes.insert(ticket, reply)),
+            Err(error) => drop(reply.send(Err(error.to_body(handle.primary_admin_address())))),
         }
         outcome
     }
 
     /// Sends the results of completed admin changes to the waiting clients.
-    pub(super) fn answer_administrators(&mut self, links: &Links) {
+    pub(super) fn send_admin_responses(&mut self, handle: &RaftHandle) {
         while let Some((ticket, result)) = self.core.poll_admin() {
-            if let Some(reply) = self.pending.remove(&ticket) {
-                let refused = result.map_err(|error| error.to_body(links.primary_admin_address()));
-                drop(reply.send(refused));
+            if let Some(reply) = self.pending_changes.remove(&ticket) {
+                let response =
+                    result.map_err(|error| error.to_body(handle.primary_admin_address()));
+                drop(reply.send(response));
             }
         }
     }

@@ -8,15 +8,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Runner;
 use crate::raft::state_machine::{Application, ApplicationError};
-use crate::raft_types::{CommandOctets, OutcomeOctets, SnapshotOctets};
+use crate::raft_types::{CommandBytes, OutcomeBytes, SnapshotBytes};
 
 /// A state machine operation that Raft sends to the event loop. Operations run in the order they
 /// were sent.
-pub type Committed = Box<dyn FnOnce(&mut KeyServer) + Send>;
+pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
 /// Event loop state that Raft can read without waiting for the event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct ApplicationStatus {
     /// See [`KeyServer::is_current`].
     pub(super) current: bool,
     /// The term in which [`KeyServer::accepts_commands`] is true.
@@ -26,27 +26,27 @@ pub(super) struct Standing {
 /// Raft application that forwards each operation to the event loop and waits for the result.
 #[derive(Clone)]
 pub struct RunnerApplication {
-    sender: mpsc::Sender<Committed>,
-    standing: watch::Receiver<Standing>,
+    sender: mpsc::Sender<StateMachineCall>,
+    status: watch::Receiver<ApplicationStatus>,
 }
 
 impl RunnerApplication {
     /// Creates the application for Raft and the event loop's receiver.
-    pub fn channel(runner: &Runner) -> (Self, mpsc::Receiver<Committed>) {
+    pub fn channel(runner: &Runner) -> (Self, mpsc::Receiver<StateMachineCall>) {
         let (sender, receiver) = mpsc::channel(256);
-        let standing = runner.standing.subscribe();
-        (Self { sender, standing }, receiver)
+        let status = runner.application_status.subscribe();
+        (Self { sender, status }, receiver)
     }
 
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut KeyServer) -> T + Send + 'static,
     ) -> Result<T, ApplicationError> {
-        let (reply, answer) = oneshot::channel();
-        let committed: Committed = Box::new(move |core| drop(reply.send(work(core))));
-        let sent = self.sender.send(committed).await;
-        sent.map_err(|_| ApplicationError::Ended)?;
-        answer.await.map_err(|_| ApplicationError::Ended)
+        let (reply, response) = oneshot::channel();
+        let call: StateMachineCall = Box::new(move |core| drop(reply.send(work(core))));
+        let sent = self.sender.send(call).await;
+        sent.map_err(|_| ApplicationError::Stopped)?;
+        response.await.map_err(|_| ApplicationError::Stopped)
     }
 }
 
@@ -54,8 +54,8 @@ impl Application for RunnerApplication {
     async fn apply(
         &mut self,
         index: u64,
-        command: &CommandOctets,
-    ) -> Result<OutcomeOctets, ApplicationError> {
+        command: &CommandBytes,
+    ) -> Result<OutcomeBytes, ApplicationError> {
         let command = Command::decode(command.as_slice()).map_err(|error| {
             let cause = error.to_string();
             ApplicationError::Command { index, cause }
@@ -64,33 +64,33 @@ impl Application for RunnerApplication {
             core.handle_committed(runtime::clock::now(), index, &command, &mut entropy::fill)
         });
         let outcome = applied.await?.encode().unwrap_or_default();
-        Ok(OutcomeOctets::new(outcome))
+        Ok(OutcomeBytes::new(outcome))
     }
 
     fn is_current(&self) -> bool {
-        self.standing.borrow().current
+        self.status.borrow().current
     }
 
     fn accepts_commands(&self, term: u64) -> bool {
-        self.standing.borrow().accepting_term == Some(term)
+        self.status.borrow().accepting_term == Some(term)
     }
 
-    async fn snapshot(&mut self) -> Result<SnapshotOctets, ApplicationError> {
-        let snapshot = self.run(|core| core.snapshot().map(SnapshotOctets::new));
-        snapshot.await?.map_err(unusable)
+    async fn snapshot(&mut self) -> Result<SnapshotBytes, ApplicationError> {
+        let snapshot = self.run(|core| core.snapshot().map(SnapshotBytes::new));
+        snapshot.await?.map_err(snapshot_error)
     }
 
     async fn restore(
         &mut self,
         index: u64,
-        snapshot: SnapshotOctets,
+        snapshot: SnapshotBytes,
     ) -> Result<(), ApplicationError> {
         let restored =
             self.run(move |core| core.restore(runtime::clock::now(), index, snapshot.as_slice()));
-        restored.await?.map_err(unusable)
+        restored.await?.map_err(snapshot_error)
     }
 }
 
-fn unusable(error: CodecError) -> ApplicationError {
+fn snapshot_error(error: CodecError) -> ApplicationError {
     ApplicationError::Snapshot(error.to_string())
 }

@@ -6,26 +6,28 @@ use std::time::Instant;
 use keyserver_core::audit::AuditEvent;
 use keyserver_core::server::KeyServer;
 use keyserver_core::state::command::{Action, RekeyReason};
-use runtime::log_limiter::Seldom;
+use runtime::log_event;
+use runtime::log_limiter::LogRateLimiter;
 use runtime::message::{Message, Severity};
-use runtime::tell;
 use runtime::traces::{self, Span};
 
 use super::latency::StartTimes;
 use crate::messages;
-use crate::metrics::{Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, figure};
+use crate::metrics::{
+    Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, saturating_i64,
+};
 
 /// A request to generate a signing key for a group.
-pub(super) struct SigningKeyWanted {
+pub(super) struct SigningKeyRequest {
     pub(super) group_id: u32,
     pub(super) group: String,
     pub(super) algorithm: crds::policy::SignatureAlgorithm,
 }
 
 /// A rekey that was committed and is being delivered.
-struct Committed {
+struct CommittedRekey {
     /// Time at which the rekey was proposed, or `None` if another key server proposed it.
-    proposed: Option<Instant>,
+    proposed_at: Option<Instant>,
     reason: RekeyReason,
     datagrams: usize,
 }
@@ -40,10 +42,10 @@ pub(super) struct AuditLog {
     /// Proposal times of rekeys that are waiting for a Raft commit, by group and Message ID.
     rekeys_proposed: StartTimes<(String, u32)>,
     /// Commit times of rekeys that are being delivered, by group and Message ID.
-    rekeys: StartTimes<(String, u32), Committed>,
+    rekeys: StartTimes<(String, u32), CommittedRekey>,
     /// Rate limiter for log messages about authentication failures, which can be numerous. The
     /// metrics count every failure.
-    rejections: Seldom,
+    rejection_log_limiter: LogRateLimiter,
 }
 
 impl AuditLog {
@@ -54,25 +56,25 @@ impl AuditLog {
             registrations_proposed: StartTimes::default(),
             rekeys_proposed: StartTimes::default(),
             rekeys: StartTimes::default(),
-            rejections: Seldom::default(),
+            rejection_log_limiter: LogRateLimiter::default(),
         }
     }
 
     /// Records that the first datagram of a registration arrived from `remote`.
-    pub(super) fn registration_begins(&mut self, now: Instant, remote: SocketAddr) {
-        self.registrations.begin(now, remote, ());
+    pub(super) fn record_registration_start(&mut self, now: Instant, remote: SocketAddr) {
+        self.registrations.start(now, remote, ());
     }
 
     /// Records when `core` proposed `action`, to measure the commit latency.
-    pub(super) fn proposed(&mut self, now: Instant, action: &Action, core: &KeyServer) {
+    pub(super) fn record_proposal(&mut self, now: Instant, action: &Action, core: &KeyServer) {
         match action {
             Action::Register(register) => {
-                self.registrations_proposed.begin(now, register.remote, ());
+                self.registrations_proposed.start(now, register.remote, ());
             }
             Action::Rekey(rekey) => {
                 if let Some(message) = &rekey.message {
                     let key = (core.group_name(rekey.group_id), message.message_id);
-                    self.rekeys_proposed.begin(now, key, ());
+                    self.rekeys_proposed.start(now, key, ());
                 }
             }
             _ => {}
@@ -80,8 +82,8 @@ impl AuditLog {
     }
 
     /// Records `event`. Returns a request if the event requires a new signing key.
-    pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyWanted> {
-        let message = messages::of(&event);
+    pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyRequest> {
+        let message = messages::for_event(&event);
         match event {
             AuditEvent::Registered {
                 group,
@@ -91,13 +93,13 @@ impl AuditLog {
                 sender_ids,
                 gdoi,
             } => {
-                self.registered(now, &remote, RegistrationResult::Granted, |span| {
+                self.finish_registration(now, &remote, RegistrationResult::Granted, |span| {
                     span.set("getvpn.group", group.clone());
                     span.set("getvpn.identity", identity.clone());
                     span.set("getvpn.registration", format!("{registration_id:016x}"));
                 });
                 let protocol = gdoi.then_some("GDOI");
-                tell!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids, protocol);
+                log_event!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids, protocol);
             }
             AuditEvent::RegisteredWithoutQuorum {
                 group,
@@ -105,66 +107,86 @@ impl AuditLog {
                 remote,
                 sender_ids,
             } => {
-                self.registered(now, &remote, RegistrationResult::WithoutQuorum, |span| {
+                self.finish_registration(now, &remote, RegistrationResult::WithoutQuorum, |span| {
                     span.set("getvpn.group", group.clone());
                     span.set("getvpn.identity", identity.clone());
                 });
-                tell!(message, group, identity, %remote, ?sender_ids);
+                log_event!(message, group, identity, %remote, ?sender_ids);
             }
-            AuditEvent::QuorumLost => tell!(message),
-            AuditEvent::QuorumRestored { members } => tell!(message, members),
-            AuditEvent::StoodStill { stood } => tell!(message, seconds = stood.as_secs()),
-            AuditEvent::KeysReset { group } => tell!(message, group),
-            AuditEvent::EvictionRepeated { group, identity } => tell!(message, group, identity),
+            AuditEvent::QuorumLost => log_event!(message),
+            AuditEvent::QuorumRestored { members } => log_event!(message, members),
+            AuditEvent::Suspended {
+                duration: suspended_for,
+            } => log_event!(message, seconds = suspended_for.as_secs()),
+            AuditEvent::KeysReset { group } => log_event!(message, group),
+            AuditEvent::EvictionReapplied { group, identity } => {
+                log_event!(message, group, identity)
+            }
             AuditEvent::MemberAhead {
                 group,
                 registration_id,
                 ahead,
             } => {
                 let registration = format!("{registration_id:016x}");
-                tell!(message, group, registration, seconds = ahead.as_secs());
+                log_event!(message, group, registration, seconds = ahead.as_secs());
             }
-            AuditEvent::Refused {
+            AuditEvent::RegistrationDenied {
                 group,
                 identity,
                 remote,
                 cause,
             } => {
-                self.registered(now, &remote, RegistrationResult::Refused, |span| {
+                self.finish_registration(now, &remote, RegistrationResult::Rejected, |span| {
                     span.set("getvpn.group", group.clone());
                     span.set("getvpn.identity", identity.clone());
                     span.set("getvpn.cause", cause.code());
                     span.fail(cause.to_string());
                 });
-                self.rejected(cause.code());
-                tell!(message, group, identity, %remote, cause = cause.code());
+                self.count_rejection(cause.code());
+                log_event!(message, group, identity, %remote, cause = cause.code());
             }
-            AuditEvent::Authenticated { identity, remote } => tell!(message, identity, %remote),
+            AuditEvent::Authenticated { identity, remote } => {
+                log_event!(message, identity, %remote)
+            }
             AuditEvent::Rejected {
                 remote,
                 identity,
                 reason,
-            } => self.unproven(now, message, remote, identity, reason.label(), &reason),
+            } => self.record_rejected_message(
+                now,
+                message,
+                remote,
+                identity,
+                reason.label(),
+                &reason,
+            ),
             AuditEvent::RejectedGdoi {
                 remote,
                 identity,
                 reason,
-            } => self.unproven(now, message, remote, identity, reason.label(), &reason),
+            } => self.record_rejected_message(
+                now,
+                message,
+                remote,
+                identity,
+                reason.label(),
+                &reason,
+            ),
             AuditEvent::Left {
                 group,
                 identity,
                 remote,
                 ..
             }
-            | AuditEvent::CertificateEnded {
+            | AuditEvent::CertificateExpired {
                 group,
                 identity,
                 remote,
-            } => tell!(message, group, identity, %remote),
+            } => log_event!(message, group, identity, %remote),
             AuditEvent::Removed {
                 group,
                 registration_ids,
-            } => tell!(message, group, members = registration_ids.len()),
+            } => log_event!(message, group, members = registration_ids.len()),
             AuditEvent::Rekeyed {
                 group,
                 reason,
@@ -174,7 +196,7 @@ impl AuditLog {
                 evicted,
             } => {
                 let evicted = (!evicted.is_empty()).then(|| evicted.join(", "));
-                tell!(
+                log_event!(
                     message,
                     group,
                     reason = reason.as_str(),
@@ -184,13 +206,13 @@ impl AuditLog {
                     evicted
                 );
                 let key = (group, message_id);
-                let proposed = self.rekeys_proposed.end(&key).map(|(at, ())| at);
-                let committed = Committed {
-                    proposed,
+                let proposed = self.rekeys_proposed.finish(&key).map(|(at, ())| at);
+                let committed = CommittedRekey {
+                    proposed_at: proposed,
                     reason,
                     datagrams,
                 };
-                self.rekeys.begin(now, key, committed);
+                self.rekeys.start(now, key, committed);
             }
             AuditEvent::Acknowledged {
                 group,
@@ -198,19 +220,19 @@ impl AuditLog {
                 message_id,
             } => {
                 let registration = format!("{registration_id:016x}");
-                tell!(message, group, registration, message_id);
-                if let Some(took) = self.rekeys.since(now, &(group, message_id)) {
+                log_event!(message, group, registration, message_id);
+                if let Some(elapsed) = self.rekeys.elapsed(now, &(group, message_id)) {
                     self.metrics
                         .acknowledgement_seconds
-                        .observe(took.as_secs_f64());
+                        .observe(elapsed.as_secs_f64());
                 }
             }
             AuditEvent::Delivered {
                 group,
                 message_id,
                 addressed,
-                silent,
-                own,
+                unacknowledged: silent,
+                sent_by_self: own,
             } => {
                 let result = if silent == 0 {
                     RekeyResult::Acknowledged
@@ -222,9 +244,9 @@ impl AuditLog {
                 if own {
                     self.metrics.count_rekey(result);
                 }
-                tell!(message, group, message_id, addressed, silent);
+                log_event!(message, group, message_id, addressed, silent);
                 if own && silent > 0 {
-                    tell!(
+                    log_event!(
                         &messages::REKEY_UNCONFIRMED,
                         group,
                         message_id,
@@ -232,7 +254,7 @@ impl AuditLog {
                         silent
                     );
                 }
-                self.delivered(now, (group, message_id), addressed, silent, result);
+                self.trace_rekey(now, (group, message_id), addressed, silent, result);
             }
             AuditEvent::PlanFailed { group, error } => {
                 self.metrics.count_rekey(RekeyResult::Failed);
@@ -241,15 +263,15 @@ impl AuditLog {
                     span.set("getvpn.result", RekeyResult::Failed.label());
                     span.fail(error.to_string());
                 });
-                tell!(message, group, %error);
+                log_event!(message, group, %error);
             }
             AuditEvent::SigningKeyNeeded {
                 group_id,
                 group,
                 algorithm,
             } => {
-                tell!(message, group, ?algorithm);
-                return Some(SigningKeyWanted {
+                log_event!(message, group, ?algorithm);
+                return Some(SigningKeyRequest {
                     group_id,
                     group,
                     algorithm,
@@ -260,7 +282,7 @@ impl AuditLog {
     }
 
     /// Records a message that was rejected before or during peer authentication.
-    fn unproven(
+    fn record_rejected_message(
         &mut self,
         now: Instant,
         message: &'static Message,
@@ -269,13 +291,13 @@ impl AuditLog {
         label: &'static str,
         reason: &dyn std::error::Error,
     ) {
-        self.rejected(label);
-        let cause = runtime::causes(reason);
+        self.count_rejection(label);
+        let cause = runtime::error_chain(reason);
         if message.severity == Severity::Debug {
-            tell!(message, %remote, identity, cause);
-        } else if let Some(left_out) = self.rejections.admit(now) {
-            tell!(message, %remote, identity, cause, left_out);
-            self.trace_registration(now, &remote, RegistrationResult::Refused, |span| {
+            log_event!(message, %remote, identity, cause);
+        } else if let Some(left_out) = self.rejection_log_limiter.admit(now) {
+            log_event!(message, %remote, identity, cause, left_out);
+            self.trace_registration(now, &remote, RegistrationResult::Rejected, |span| {
                 span.set("getvpn.identity", identity.unwrap_or_default());
                 span.set("getvpn.cause", label);
                 span.fail(cause);
@@ -285,19 +307,19 @@ impl AuditLog {
         }
     }
 
-    fn registered(
+    fn finish_registration(
         &mut self,
         now: Instant,
         remote: &SocketAddr,
         result: RegistrationResult,
         describe: impl FnOnce(&Span<'_>),
     ) {
-        if let Some(took) = self.registrations.since(now, remote) {
+        if let Some(elapsed) = self.registrations.elapsed(now, remote) {
             let label = ResultLabel {
                 result: result.label(),
             };
             let seconds = self.metrics.registration_seconds.get_or_create(&label);
-            seconds.observe(took.as_secs_f64());
+            seconds.observe(elapsed.as_secs_f64());
         }
         self.trace_registration(now, remote, result, describe);
     }
@@ -310,23 +332,26 @@ impl AuditLog {
         result: RegistrationResult,
         describe: impl FnOnce(&Span<'_>),
     ) {
-        let begun = self.registrations.end(remote).map(|(at, ())| at);
-        let proposed = self.registrations_proposed.end(remote).map(|(at, ())| at);
+        let started = self.registrations.finish(remote).map(|(at, ())| at);
+        let proposed = self
+            .registrations_proposed
+            .finish(remote)
+            .map(|(at, ())| at);
         // A member that registers for another group on an existing IKE SA has no first-datagram
         // time, so fall back to the proposal time.
-        let begun = begun.or(proposed).unwrap_or(now);
-        traces::record("registration", begun, |span| {
+        let started = started.or(proposed).unwrap_or(now);
+        traces::record("registration", started, |span| {
             span.set("getvpn.remote", remote.to_string());
             span.set("getvpn.result", result.label());
             if let Some(proposed) = proposed {
-                span.part("commit", proposed, now);
+                span.record_child("commit", proposed, now);
             }
             describe(span);
         });
     }
 
     /// Emits the trace span for a rekey once every member has acknowledged it or timed out.
-    fn delivered(
+    fn trace_rekey(
         &mut self,
         now: Instant,
         key: (String, u32),
@@ -336,26 +361,26 @@ impl AuditLog {
     ) {
         // A rekey that was committed before this process started has no start time, so skip its
         // trace.
-        let Some((committed, rekey)) = self.rekeys.end(&key) else {
+        let Some((committed, rekey)) = self.rekeys.finish(&key) else {
             return;
         };
-        traces::record("rekey", rekey.proposed.unwrap_or(committed), |span| {
+        traces::record("rekey", rekey.proposed_at.unwrap_or(committed), |span| {
             let (group, message_id) = key;
             span.set("getvpn.group", group);
             span.set("getvpn.message_id", i64::from(message_id));
             span.set("getvpn.reason", rekey.reason.as_str());
             span.set("getvpn.result", result.label());
-            span.set("getvpn.datagrams", figure(rekey.datagrams));
+            span.set("getvpn.datagrams", saturating_i64(rekey.datagrams));
             span.set("getvpn.addressed", i64::from(addressed));
             span.set("getvpn.silent", i64::from(silent));
-            if let Some(proposed) = rekey.proposed {
-                span.part("commit", proposed, committed);
+            if let Some(proposed) = rekey.proposed_at {
+                span.record_child("commit", proposed, committed);
             }
-            span.part("delivery", committed, now);
+            span.record_child("delivery", committed, now);
         });
     }
 
-    fn rejected(&self, reason: &'static str) {
+    fn count_rejection(&self, reason: &'static str) {
         self.metrics
             .registration_rejected
             .get_or_create(&ReasonLabel { reason })

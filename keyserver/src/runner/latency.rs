@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Maximum number of tracked start times.
-const MOST_REMEMBERED: usize = 4096;
+const MAX_ENTRIES: usize = 4096;
 /// Age at which the start time of an unfinished operation may be discarded.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_AGE: Duration = Duration::from_secs(60);
 /// Minimum interval between scans for expired entries while the map is full. An attacker can fill
 /// the map using spoofed source addresses, and must not be able to trigger a full scan with every
 /// datagram.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded map of start times for operations that may never finish.
 pub(super) struct StartTimes<K, V = ()> {
-    begun: BTreeMap<K, (Instant, V)>,
-    swept: Option<Instant>,
+    entries: BTreeMap<K, (Instant, V)>,
+    last_sweep: Option<Instant>,
 }
 
 impl<K, V> Default for StartTimes<K, V> {
     fn default() -> Self {
         Self {
-            begun: BTreeMap::new(),
-            swept: None,
+            entries: BTreeMap::new(),
+            last_sweep: None,
         }
     }
 }
@@ -30,29 +30,29 @@ impl<K, V> Default for StartTimes<K, V> {
 impl<K: Ord, V> StartTimes<K, V> {
     /// Records that the operation `key` started at `now`, along with `value`. An existing unexpired
     /// entry is kept.
-    pub(super) fn begin(&mut self, now: Instant, key: K, value: V) {
-        if self.since(now, &key).is_some_and(|ago| ago >= LONGEST) {
-            self.begun.remove(&key);
+    pub(super) fn start(&mut self, now: Instant, key: K, value: V) {
+        if self.elapsed(now, &key).is_some_and(|age| age >= MAX_AGE) {
+            self.entries.remove(&key);
         }
-        let due = |swept| now.duration_since(swept) >= SWEEP;
-        if self.begun.len() >= MOST_REMEMBERED && self.swept.is_none_or(due) {
-            self.swept = Some(now);
-            self.begun
-                .retain(|_, (at, _)| now.duration_since(*at) < LONGEST);
+        let due = |swept| now.duration_since(swept) >= SWEEP_INTERVAL;
+        if self.entries.len() >= MAX_ENTRIES && self.last_sweep.is_none_or(due) {
+            self.last_sweep = Some(now);
+            self.entries
+                .retain(|_, (at, _)| now.duration_since(*at) < MAX_AGE);
         }
-        if self.begun.len() < MOST_REMEMBERED {
-            self.begun.entry(key).or_insert((now, value));
+        if self.entries.len() < MAX_ENTRIES {
+            self.entries.entry(key).or_insert((now, value));
         }
     }
 
     /// Returns the time since the operation `key` started.
-    pub(super) fn since(&self, now: Instant, key: &K) -> Option<Duration> {
-        self.begun.get(key).map(|(at, _)| now.duration_since(*at))
+    pub(super) fn elapsed(&self, now: Instant, key: &K) -> Option<Duration> {
+        self.entries.get(key).map(|(at, _)| now.duration_since(*at))
     }
 
     /// Removes the operation `key` and returns its start time and value.
-    pub(super) fn end(&mut self, key: &K) -> Option<(Instant, V)> {
-        self.begun.remove(key)
+    pub(super) fn finish(&mut self, key: &K) -> Option<(Instant, V)> {
+        self.entries.remove(key)
     }
 }
 
@@ -61,35 +61,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_never_ends_is_forgotten_and_memory_stays_bounded() {
+    fn entries_expire_and_are_bounded() {
         let start = runtime::clock::now();
-        let mut begins = StartTimes::default();
-        for key in 0..MOST_REMEMBERED {
-            begins.begin(start, key, ());
+        let mut start_times = StartTimes::default();
+        for key in 0..MAX_ENTRIES {
+            start_times.start(start, key, ());
         }
-        begins.begin(start, MOST_REMEMBERED, ());
-        assert_eq!(begins.since(start, &MOST_REMEMBERED), None);
-        let later = start + LONGEST;
-        begins.begin(later - SWEEP / 2, MOST_REMEMBERED, ());
-        begins.begin(later, MOST_REMEMBERED, ());
+        start_times.start(start, MAX_ENTRIES, ());
+        assert_eq!(start_times.elapsed(start, &MAX_ENTRIES), None);
+        let later = start + MAX_AGE;
+        start_times.start(later - SWEEP_INTERVAL / 2, MAX_ENTRIES, ());
+        start_times.start(later, MAX_ENTRIES, ());
         assert_eq!(
-            begins.begun.len(),
-            MOST_REMEMBERED,
+            start_times.entries.len(),
+            MAX_ENTRIES,
             "no second sweep within the interval"
         );
-        begins.begin(later + SWEEP, MOST_REMEMBERED, ());
-        assert_eq!(begins.begun.len(), 1);
+        start_times.start(later + SWEEP_INTERVAL, MAX_ENTRIES, ());
+        assert_eq!(start_times.entries.len(), 1);
     }
 
     #[test]
-    fn a_repeated_begin_counts_from_the_first_one_unless_that_came_to_nothing() {
+    fn repeated_start_keeps_first_time_until_expiry() {
         let start = runtime::clock::now();
-        let mut begins = StartTimes::default();
-        begins.begin(start, 7, ());
-        let later = start + LONGEST / 2;
-        begins.begin(later, 7, ());
-        assert_eq!(begins.since(later, &7), Some(LONGEST / 2));
-        begins.begin(start + LONGEST, 7, ());
-        assert_eq!(begins.since(start + LONGEST, &7), Some(Duration::ZERO));
+        let mut start_times = StartTimes::default();
+        start_times.start(start, 7, ());
+        let later = start + MAX_AGE / 2;
+        start_times.start(later, 7, ());
+        assert_eq!(start_times.elapsed(later, &7), Some(MAX_AGE / 2));
+        start_times.start(start + MAX_AGE, 7, ());
+        assert_eq!(
+            start_times.elapsed(start + MAX_AGE, &7),
+            Some(Duration::ZERO)
+        );
     }
 }

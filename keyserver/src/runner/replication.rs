@@ -6,20 +6,23 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{Metrics, answered_within};
+use crate::raft_types::{Metrics, responded_within};
 
 /// Time without a heartbeat response after which the leader stops waiting for a peer to replicate.
-const CONTACT: Duration = Duration::from_secs(1);
+const PEER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until every reachable key server has replicated the log up to `index`, then returns
 /// `index`. Never completes if `index` is `None`.
-pub(super) async fn held_by_all(raft: &Raft<RunnerApplication>, index: Option<u64>) -> u64 {
+pub(super) async fn wait_until_replicated(
+    raft: &Raft<RunnerApplication>,
+    index: Option<u64>,
+) -> u64 {
     let Some(index) = index else {
         return std::future::pending().await;
     };
     let mut metrics = raft.metrics();
     loop {
-        if is_held(&metrics.borrow_and_update(), index) {
+        if is_replicated(&metrics.borrow_and_update(), index) {
             return index;
         }
         if metrics.changed().await.is_err() {
@@ -28,14 +31,14 @@ pub(super) async fn held_by_all(raft: &Raft<RunnerApplication>, index: Option<u6
     }
 }
 
-fn is_held(metrics: &Metrics, index: u64) -> bool {
+fn is_replicated(metrics: &Metrics, index: u64) -> bool {
     // Only the leader has replication metrics, and only the leader delivers rekeys.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };
     let mut others = replication.iter().filter(|(id, _)| **id != metrics.id);
     others.all(|(id, matched)| {
-        let in_contact = answered_within(metrics, *id, CONTACT);
+        let in_contact = responded_within(metrics, *id, PEER_CONTACT_TIMEOUT);
         !in_contact || matched.is_some_and(|matched| matched.index() >= index)
     })
 }

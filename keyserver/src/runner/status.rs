@@ -6,58 +6,60 @@ use crds::admin::status::{GroupStatus, PeerStatus, RefusedPeer, ServerRole, Serv
 use keyserver_core::server::KeyServer;
 use openraft::async_runtime::WatchReceiver;
 
-use super::{Links, Runner, RunnerApplication};
+use super::{RaftHandle, Runner, RunnerApplication};
 use crate::raft::state_machine::Raft;
-use crate::raft::transport::Exchanged;
+use crate::raft::transport::TrafficStats;
 use crate::raft::{ForeignPeer, Role};
 use crate::raft_types::{
-    KeyServerNode, Metrics, NodeId, SigningKeys, StoredMembership, answered_within, entries_behind,
+    KeyServerNode, Metrics, NodeId, SigningKeys, StoredMembership, replication_lag,
+    responded_within,
 };
 
 /// Time without a heartbeat response after which a peer is reported as unreachable.
-const REACHABLE: Duration = Duration::from_secs(3);
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the current Raft term and the number of log entries not yet applied.
-pub(super) fn progress(raft: &Raft<RunnerApplication>) -> (u64, u64) {
+pub(super) fn term_and_apply_lag(raft: &Raft<RunnerApplication>) -> (u64, u64) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.map_or(0, |id| id.index());
-    let known = metrics.last_log_index.unwrap_or(0);
-    (metrics.current_term, known.saturating_sub(applied))
+    let last_index = metrics.last_log_index.unwrap_or(0);
+    (metrics.current_term, last_index.saturating_sub(applied))
 }
 
 /// Returns the numbers of voters as `(reachable, unreachable)`, or `None` if this key server is not
 /// the primary.
-pub(super) fn voters(links: &Links) -> Option<(usize, usize)> {
-    if !matches!(*links.role.borrow(), Role::Primary { .. }) {
+pub(super) fn voter_counts(handle: &RaftHandle) -> Option<(usize, usize)> {
+    if !matches!(*handle.role.borrow(), Role::Primary { .. }) {
         return None;
     }
-    let metrics = links.raft.metrics();
+    let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
     metrics.heartbeat.as_ref()?;
     let voters = metrics.membership_config.voter_ids();
-    let (reached, others): (Vec<_>, Vec<_>) = voters.partition(|id| is_reachable(&metrics, *id));
-    Some((reached.len(), others.len()))
+    let (reachable, unreachable): (Vec<_>, Vec<_>) =
+        voters.partition(|id| is_reachable(&metrics, *id));
+    Some((reachable.len(), unreachable.len()))
 }
 
 fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
-    id == metrics.id || answered_within(metrics, id, REACHABLE)
+    id == metrics.id || responded_within(metrics, id, REACHABILITY_TIMEOUT)
 }
 
 /// Returns the name and traffic statistics of each peer.
-pub(super) fn exchanged(links: &Links) -> Vec<(String, Exchanged)> {
-    let metrics = links.raft.metrics();
+pub(super) fn peer_traffic(handle: &RaftHandle) -> Vec<(String, TrafficStats)> {
+    let metrics = handle.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (nodes, meters) = (metrics.membership_config.nodes(), links.peers.meters());
+    let (nodes, traffic) = (metrics.membership_config.nodes(), handle.peers.traffic());
     nodes
         .filter(|(id, _)| **id != metrics.id)
-        .map(|(_, node)| (node.name.clone(), meters.exchanged(&node.raft_address)))
+        .map(|(_, node)| (node.name.clone(), traffic.stats(&node.raft_address)))
         .collect()
 }
 
 impl Runner {
     /// Returns the status of every group.
-    pub(super) fn groups(&self, now: Instant) -> Vec<GroupStatus> {
+    pub(super) fn group_statuses(&self, now: Instant) -> Vec<GroupStatus> {
         let names = self.core.group_names().into_iter();
         names
             .filter_map(|name| self.core.group_status(now, &name))
@@ -65,10 +67,10 @@ impl Runner {
     }
 
     /// Returns the status of this key server.
-    pub(crate) fn status(&self, links: &Links) -> ServerStatus {
+    pub(crate) fn status(&self, handle: &RaftHandle) -> ServerStatus {
         let (now, volume) = (runtime::clock::now(), self.volume.status());
-        let role = links.role.borrow().clone();
-        let metrics = links.raft.metrics();
+        let role = handle.role.borrow().clone();
+        let metrics = handle.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         let (role, primary, primary_admin_address) = match role {
@@ -86,14 +88,14 @@ impl Runner {
             ),
             Role::Replica { primary: None } | Role::Joining => (ServerRole::NoQuorum, None, None),
         };
-        let leads = role == ServerRole::Primary;
-        let formation = links.store.identity().incarnation;
+        let is_primary = role == ServerRole::Primary;
+        let cluster_id = handle.store.identity().incarnation;
         let peer = |(&id, node): (&NodeId, &KeyServerNode)| {
-            let exchanged = links.peers.meters().exchanged(&node.raft_address);
+            let stats = handle.peers.traffic().stats(&node.raft_address);
             let lag = if id == metrics.id {
                 0
             } else {
-                entries_behind(&metrics, id)
+                replication_lag(&metrics, id)
             };
             PeerStatus {
                 name: node.name.clone(),
@@ -101,12 +103,12 @@ impl Runner {
                 priority: node.priority,
                 voter: members.voter_ids().any(|voter| voter == id),
                 primary: primary.as_deref() == Some(&node.name),
-                reachable: leads.then(|| is_reachable(&metrics, id)),
-                lag: leads.then_some(lag),
-                messages_sent: exchanged.messages_sent,
-                messages_received: exchanged.messages_received,
-                octets_sent: exchanged.octets_sent,
-                octets_received: exchanged.octets_received,
+                reachable: is_primary.then(|| is_reachable(&metrics, id)),
+                lag: is_primary.then_some(lag),
+                messages_sent: stats.messages_sent,
+                messages_received: stats.messages_received,
+                octets_sent: stats.bytes_sent,
+                octets_received: stats.bytes_received,
             }
         };
         let mut peers: Vec<PeerStatus> = members.nodes().map(peer).collect();
@@ -115,15 +117,15 @@ impl Runner {
             knows_readers: true,
             name: self.name.clone(),
             version: runtime::version::number().to_owned(),
-            formation: formation.map(|formation| formation.to_string()),
+            formation: cluster_id.map(|cluster_id| cluster_id.to_string()),
             role,
             primary_admin_address,
             primary,
             term: metrics.current_term,
             applied_index: metrics.last_applied.map_or(0, |id| id.index()),
             peers,
-            refused_peers: refused_peers(&self.core, links, members, now),
-            groups: self.groups(now),
+            refused_peers: rejected_peers(&self.core, handle, members, now),
+            groups: self.group_statuses(now),
             uptime_seconds: now.duration_since(self.started).as_secs(),
             volume,
         }
@@ -134,37 +136,37 @@ impl Runner {
 ///
 /// The caller passes `members` from its own borrow of the Raft metrics. Borrowing them again here
 /// would deadlock if Raft updated them in between.
-fn refused_peers(
+fn rejected_peers(
     core: &KeyServer,
-    links: &Links,
+    handle: &RaftHandle,
     members: &StoredMembership,
     now: Instant,
 ) -> Vec<RefusedPeer> {
-    let own = core.signing_keys();
-    let refused = links.foreign_peers.recent(now).into_iter();
-    let refused = refused.map(|foreign_peer| RefusedPeer {
-        reason: why_refused(&foreign_peer, &own),
+    let own = core.signing_key_fingerprints();
+    let rejected = handle.foreign_peers.recent(now).into_iter();
+    let rejected = rejected.map(|foreign_peer| RefusedPeer {
+        reason: rejection_reason(&foreign_peer, &own),
         name: foreign_peer.name,
         address: foreign_peer.address,
     });
-    let roster = links.roster.borrow();
+    let roster = handle.roster.borrow();
     let members = members.nodes().map(|(_, node)| node);
-    let unnamed = members.filter(|node| !roster.admits(&node.name, &node.raft_address));
-    let unnamed = unnamed.map(|node| RefusedPeer {
+    let unconfigured = members.filter(|node| !roster.allows_peer(&node.name, &node.raft_address));
+    let unconfigured = unconfigured.map(|node| RefusedPeer {
         name: node.name.clone(),
         address: node.raft_address.clone(),
         reason: "it is a Raft member, but the configuration names no such key server; remove it from the cluster or add it to the configuration".to_owned(),
     });
-    refused.chain(unnamed).collect()
+    rejected.chain(unconfigured).collect()
 }
 
 /// Describes why `foreign_peer` was rejected: it is not configured, or its state comes from another
 /// cluster. The latter description lists the groups whose signing keys differ.
-fn why_refused(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
+fn rejection_reason(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();
     };
-    let mut why = format!(
+    let mut reason = format!(
         "its data directory comes from another group of key servers or from a restored backup (incarnation {incarnation})"
     );
     for (group, ours) in own {
@@ -173,12 +175,12 @@ fn why_refused(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
             .get(group)
             .filter(|it| *it != ours)
         {
-            why.push_str(&format!(
+            reason.push_str(&format!(
                 "; it signs rekeys of `{group}` with {theirs}, this one with {ours}"
             ));
         }
     }
-    why
+    reason
 }
 
 #[cfg(test)]
@@ -187,7 +189,7 @@ mod tests {
     use crate::raft_types::Incarnation;
 
     #[test]
-    fn a_refused_key_server_is_described_with_both_signing_keys_where_they_differ() {
+    fn rejection_reason_lists_differing_signing_keys() {
         let keys = |voice: &str| {
             let keys = [("data", "sha256:cc"), ("voice", voice)];
             keys.map(|(group, key)| (group.to_owned(), key.to_owned()))
@@ -199,17 +201,18 @@ mod tests {
             incarnation: Some(Incarnation([7; 16])),
             signing_keys: keys("sha256:bb"),
         };
-        let why = why_refused(&foreign_peer, &keys("sha256:aa"));
+        let reason = rejection_reason(&foreign_peer, &keys("sha256:aa"));
         assert!(
-            why.ends_with("; it signs rekeys of `voice` with sha256:bb, this one with sha256:aa"),
-            "{why}"
+            reason
+                .ends_with("; it signs rekeys of `voice` with sha256:bb, this one with sha256:aa"),
+            "{reason}"
         );
-        assert!(!why_refused(&foreign_peer, &keys("sha256:bb")).contains("signs"));
-        let unnamed = ForeignPeer {
+        assert!(!rejection_reason(&foreign_peer, &keys("sha256:bb")).contains("signs"));
+        let unconfigured = ForeignPeer {
             incarnation: None,
             ..foreign_peer
         };
-        let why = why_refused(&unnamed, &keys("sha256:aa"));
-        assert_eq!(why, "the configuration names no such key server");
+        let reason = rejection_reason(&unconfigured, &keys("sha256:aa"));
+        assert_eq!(reason, "the configuration names no such key server");
     }
 }

@@ -3,46 +3,46 @@
 use std::path::PathBuf;
 
 use crds::admin::status::VolumeStatus;
-use runtime::tell;
+use runtime::log_event;
 
 use crate::messages;
-use crate::metrics::{Metrics, figure};
-use crate::volume::Room;
+use crate::metrics::{Metrics, saturating_i64};
+use crate::volume::DiskSpace;
 
 /// Free space monitor for the volume that holds the data directory.
-pub(super) struct Volume {
+pub(super) struct VolumeMonitor {
     directory: PathBuf,
     /// Whether the low disk space warning has been logged.
-    told: bool,
+    warned: bool,
 }
 
-impl Volume {
+impl VolumeMonitor {
     pub(super) fn new(directory: PathBuf) -> Self {
         Self {
             directory,
-            told: false,
+            warned: false,
         }
     }
 
     /// Updates the disk space metrics, and logs a warning once when free space becomes low.
-    pub(super) fn look(&mut self, metrics: &Metrics) {
-        let Ok(room) = Room::of(&self.directory) else {
+    pub(super) fn check(&mut self, metrics: &Metrics) {
+        let Ok(room) = DiskSpace::for_directory(&self.directory) else {
             return;
         };
-        metrics.volume_free.set(figure(room.free));
-        metrics.volume_size.set(figure(room.size));
-        let told = std::mem::replace(&mut self.told, room.is_scarce());
-        if self.told && !told {
-            tell!(&messages::VOLUME_NEARLY_FULL, %room);
+        metrics.volume_free.set(saturating_i64(room.free));
+        metrics.volume_size.set(saturating_i64(room.size));
+        let already_warned = std::mem::replace(&mut self.warned, room.is_low());
+        if self.warned && !already_warned {
+            log_event!(&messages::VOLUME_NEARLY_FULL, %room);
         }
     }
 
     pub(super) fn status(&self) -> Option<VolumeStatus> {
-        let room = Room::of(&self.directory).ok()?;
+        let space = DiskSpace::for_directory(&self.directory).ok()?;
         Some(VolumeStatus {
-            free_octets: room.free,
-            size_octets: room.size,
-            nearly_full: room.is_scarce(),
+            free_octets: space.free,
+            size_octets: space.size,
+            nearly_full: space.is_low(),
         })
     }
 }

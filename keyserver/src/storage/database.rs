@@ -6,16 +6,21 @@ use keyserver_core::server::Eviction;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
-use super::db_error::{Fault, corrupt, disk, environment, foreign, guarded};
+use super::db_error::{
+    DbError, corrupt_error, disk_error, environment_error, foreign_file_error, run_db_operation,
+};
 use super::error::StorageError;
-use super::format::{self, DATA, HEADER, Identity, LOG, META, SNAPSHOT, STATE};
+use super::format::{
+    self, HEADER_TABLE, LOG_TABLE, NodeIdentity, SNAPSHOT_DATA_RECORD, SNAPSHOT_META_RECORD,
+    SNAPSHOT_TABLE, STATE_TABLE,
+};
 use super::lock::DirectoryLock;
 use super::opening::{create, open_database, read_header, write_header};
 use super::sealing::SealingKey;
 use crate::raft_layout;
-use crate::raft_types::{Entry, LogId, SnapshotMeta, SnapshotOctets, Vote};
+use crate::raft_types::{Entry, LogId, SnapshotBytes, SnapshotMeta, Vote};
 
-const NAME: &str = "keyserver.redb";
+const STORE_FILE_NAME: &str = "keyserver.redb";
 
 /// A single modification of the store.
 pub(super) enum Change {
@@ -39,16 +44,16 @@ pub(super) enum Change {
     },
     Snapshot {
         meta: Zeroizing<Vec<u8>>,
-        data: SnapshotOctets,
+        data: SnapshotBytes,
     },
-    Identity(Identity),
+    Identity(NodeIdentity),
     /// Removes all log entries, the snapshot, and the committed and purged log IDs.
     DiscardLog,
 }
 
 /// The state read from the store when it was opened.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredState {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
@@ -59,9 +64,9 @@ pub(super) struct Recovered {
 /// An open, verified store file.
 pub(super) struct StoreFile {
     database: Database,
-    sealing: SealingKey,
+    sealing_key: SealingKey,
     path: PathBuf,
-    identity: Identity,
+    identity: NodeIdentity,
     _lock: DirectoryLock,
 }
 
@@ -69,44 +74,44 @@ impl StoreFile {
     /// Opens the store in `directory`, or creates it with a new node ID if it does not exist.
     pub(super) fn open(
         directory: &Path,
-        sealing: SealingKey,
-    ) -> Result<(Self, Recovered), StorageError> {
+        sealing_key: SealingKey,
+    ) -> Result<(Self, RecoveredState), StorageError> {
         std::fs::create_dir_all(directory)
-            .map_err(|error| environment(directory, "create the data directory", &error))?;
-        let lock = DirectoryLock::take(directory)?;
-        let path = directory.join(NAME);
+            .map_err(|error| environment_error(directory, "create the data directory", &error))?;
+        let lock = DirectoryLock::try_acquire(directory)?;
+        let path = directory.join(STORE_FILE_NAME);
         let exists = path.try_exists();
-        if !exists.map_err(|error| disk(&path, "looking for the store", &error))? {
-            create(directory, &path, &sealing)?;
+        if !exists.map_err(|error| disk_error(&path, "looking for the store", &error))? {
+            create(directory, &path, &sealing_key)?;
         }
         if std::fs::metadata(&path).is_ok_and(|data| data.len() == 0) {
-            return Err(foreign(&path, "the file is empty"));
+            return Err(foreign_file_error(&path, "the file is empty"));
         }
         let database = open_database(&path)?;
-        Self::take_over(database, path, sealing, lock)
+        Self::from_database(database, path, sealing_key, lock)
     }
 
     /// Verifies the header and all records of an open `database`, and returns the store with its
     /// recovered state.
-    pub(super) fn take_over(
+    pub(super) fn from_database(
         database: Database,
         path: PathBuf,
-        sealing: SealingKey,
+        sealing_key: SealingKey,
         lock: DirectoryLock,
-    ) -> Result<(Self, Recovered), StorageError> {
-        let header = read_header(&database, &path, &sealing)?;
+    ) -> Result<(Self, RecoveredState), StorageError> {
+        let header = read_header(&database, &path, &sealing_key)?;
         let file = Self {
             database,
-            sealing,
+            sealing_key,
             path,
             identity: header.identity,
             _lock: lock,
         };
-        let recovered = guarded(&file.path, "checking the store", || file.verify())?;
+        let recovered = run_db_operation(&file.path, "checking the store", || file.verify())?;
         Ok((file, recovered))
     }
 
-    pub(super) fn identity(&self) -> Identity {
+    pub(super) fn identity(&self) -> NodeIdentity {
         self.identity
     }
 
@@ -116,42 +121,44 @@ impl StoreFile {
 
     /// Writes `changes` atomically and durably.
     pub(super) fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
-        guarded(&self.path, "writing", || self.write(changes))
+        run_db_operation(&self.path, "writing", || self.write(changes))
     }
 
     /// Reads the log entries with indexes in `first..=last`.
     pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        guarded(&self.path, "reading the log", || {
+        run_db_operation(&self.path, "reading the log", || {
             let transaction = self.database.begin_read()?;
-            let table = transaction.open_table(LOG)?;
+            let table = transaction.open_table(LOG_TABLE)?;
             let mut entries = Vec::new();
             for row in table.range(first..=last)? {
                 let (index, record) = row?;
-                entries.push(self.entry(index.value(), record.value())?);
+                entries.push(self.decode_entry(index.value(), record.value())?);
             }
             Ok(entries)
         })
     }
 
-    pub(super) fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotOctets)>, StorageError> {
-        guarded(&self.path, "reading the snapshot", || {
+    pub(super) fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
+        run_db_operation(&self.path, "reading the snapshot", || {
             let transaction = self.database.begin_read()?;
-            let table = transaction.open_table(SNAPSHOT)?;
-            let Some(meta) = table.get(META)? else {
+            let table = transaction.open_table(SNAPSHOT_TABLE)?;
+            let Some(meta) = table.get(SNAPSHOT_META_RECORD)? else {
                 return Ok(None);
             };
             let data = table
-                .get(DATA)?
-                .ok_or_else(|| self.corrupt("the snapshot has no contents"))?;
-            let meta = self.open_record("snapshot", META.as_bytes(), meta.value())?;
-            let meta = raft_layout::parse(&meta).map_err(|error| self.corrupt(error))?;
-            let mut data = self.open_record("snapshot", DATA.as_bytes(), data.value())?;
-            let data = SnapshotOctets::new(std::mem::take(&mut *data));
+                .get(SNAPSHOT_DATA_RECORD)?
+                .ok_or_else(|| self.corrupt_error("the snapshot has no contents"))?;
+            let meta =
+                self.open_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta.value())?;
+            let meta = raft_layout::decode(&meta).map_err(|error| self.corrupt_error(error))?;
+            let mut data =
+                self.open_record("snapshot", SNAPSHOT_DATA_RECORD.as_bytes(), data.value())?;
+            let data = SnapshotBytes::new(std::mem::take(&mut *data));
             Ok(Some((meta, data)))
         })
     }
 
-    fn write(&self, changes: &[Change]) -> Result<(), Fault> {
+    fn write(&self, changes: &[Change]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
         // Quick repair enables two-phase commit, so a crash never leaves redb's primary commit slot
@@ -159,8 +166,8 @@ impl StoreFile {
         // rollback to an older state.
         transaction.set_quick_repair(true);
         {
-            let mut log = transaction.open_table(LOG)?;
-            let mut state = transaction.open_table(STATE)?;
+            let mut log = transaction.open_table(LOG_TABLE)?;
+            let mut state = transaction.open_table(STATE_TABLE)?;
             for change in changes {
                 match change {
                     Change::Entry { index, record } => {
@@ -174,21 +181,28 @@ impl StoreFile {
                     Change::TruncateFrom { index } => log.retain_in(*index.., |_, _| false)?,
                     Change::PurgeThrough { index } => log.retain_in(..=*index, |_, _| false)?,
                     Change::Snapshot { meta, data } => {
-                        let mut snapshot = transaction.open_table(SNAPSHOT)?;
-                        let sealed = self.seal_record("snapshot", META.as_bytes(), meta);
-                        snapshot.insert(META, sealed.as_slice())?;
-                        let sealed = self.seal_record("snapshot", DATA.as_bytes(), data.as_slice());
-                        snapshot.insert(DATA, sealed.as_slice())?;
+                        let mut snapshot = transaction.open_table(SNAPSHOT_TABLE)?;
+                        let sealed =
+                            self.seal_record("snapshot", SNAPSHOT_META_RECORD.as_bytes(), meta);
+                        snapshot.insert(SNAPSHOT_META_RECORD, sealed.as_slice())?;
+                        let sealed = self.seal_record(
+                            "snapshot",
+                            SNAPSHOT_DATA_RECORD.as_bytes(),
+                            data.as_slice(),
+                        );
+                        snapshot.insert(SNAPSHOT_DATA_RECORD, sealed.as_slice())?;
                     }
                     Change::DiscardLog => {
                         log.retain(|_, _| false)?;
-                        state.remove(format::COMMITTED)?;
-                        state.remove(format::PURGED)?;
-                        transaction.open_table(SNAPSHOT)?.retain(|_, _| false)?;
+                        state.remove(format::COMMITTED_RECORD)?;
+                        state.remove(format::PURGED_RECORD)?;
+                        transaction
+                            .open_table(SNAPSHOT_TABLE)?
+                            .retain(|_, _| false)?;
                     }
                     Change::Identity(identity) => {
-                        let mut header = transaction.open_table(HEADER)?;
-                        write_header(&mut header, identity, &self.sealing)?;
+                        let mut header = transaction.open_table(HEADER_TABLE)?;
+                        write_header(&mut header, identity, &self.sealing_key)?;
                     }
                 }
             }
@@ -198,10 +212,10 @@ impl StoreFile {
     }
 
     /// Decrypts and authenticates every record, and checks that the log has no gaps.
-    fn verify(&self) -> Result<Recovered, Fault> {
+    fn verify(&self) -> Result<RecoveredState, DbError> {
         let transaction = self.database.begin_read()?;
-        let state = transaction.open_table(STATE)?;
-        let record = |name: &'static str| -> Result<_, Fault> {
+        let state = transaction.open_table(STATE_TABLE)?;
+        let record = |name: &'static str| -> Result<_, DbError> {
             let Some(sealed) = state.get(name)? else {
                 return Ok(None);
             };
@@ -211,32 +225,38 @@ impl StoreFile {
                 sealed.value(),
             )?))
         };
-        let position = |name| -> Result<_, Fault> {
-            let position = record(name)?.map(|octets| raft_layout::parse(&octets));
-            Ok(position.transpose().map_err(|error| self.corrupt(error))?)
+        let position = |name| -> Result<_, DbError> {
+            let position = record(name)?.map(|encoded| raft_layout::decode(&encoded));
+            Ok(position
+                .transpose()
+                .map_err(|error| self.corrupt_error(error))?)
         };
-        let vote = record(format::VOTE)?.map(|octets| raft_layout::parse(&octets));
-        let evictions = record(format::EVICTIONS)?.map(|bytes| postcard::from_bytes(&bytes));
-        let evictions = evictions.transpose().map_err(|error| self.corrupt(error))?;
-        let mut recovered = Recovered {
+        let vote = record(format::VOTE_RECORD)?.map(|encoded| raft_layout::decode(&encoded));
+        let evictions = record(format::EVICTIONS_RECORD)?.map(|bytes| postcard::from_bytes(&bytes));
+        let evictions = evictions
+            .transpose()
+            .map_err(|error| self.corrupt_error(error))?;
+        let mut recovered = RecoveredState {
             evictions: evictions.unwrap_or_default(),
-            vote: vote.transpose().map_err(|error| self.corrupt(error))?,
-            committed: position(format::COMMITTED)?,
-            purged: position(format::PURGED)?,
+            vote: vote
+                .transpose()
+                .map_err(|error| self.corrupt_error(error))?,
+            committed: position(format::COMMITTED_RECORD)?,
+            purged: position(format::PURGED_RECORD)?,
             last: None,
         };
         recovered.last = recovered.purged;
-        let log = transaction.open_table(LOG)?;
+        let log = transaction.open_table(LOG_TABLE)?;
         for row in log.iter()? {
             let (index, sealed) = row?;
             let index = index.value();
-            let entry = self.entry(index, sealed.value())?;
+            let entry = self.decode_entry(index, sealed.value())?;
             let expected = recovered
                 .last
                 .map_or(index, |last| last.index().saturating_add(1));
             if index != expected {
-                let what = format!("log entry {expected} is missing before entry {index}");
-                return Err(self.corrupt(what).into());
+                let message = format!("log entry {expected} is missing before entry {index}");
+                return Err(self.corrupt_error(message).into());
             }
             recovered.last = Some(entry.log_id);
         }
@@ -245,19 +265,22 @@ impl StoreFile {
         Ok(recovered)
     }
 
-    fn entry(&self, index: u64, sealed: &[u8]) -> Result<Entry, StorageError> {
+    fn decode_entry(&self, index: u64, sealed: &[u8]) -> Result<Entry, StorageError> {
         let record = self.open_record("log", &index.to_be_bytes(), sealed)?;
-        let entry: Entry = raft_layout::parse(&record).map_err(|error| self.corrupt(error))?;
+        let entry: Entry =
+            raft_layout::decode(&record).map_err(|error| self.corrupt_error(error))?;
         if entry.log_id.index() == index {
             Ok(entry)
         } else {
-            Err(self.corrupt(format!("log entry {index} contains a different index")))
+            Err(self.corrupt_error(format!("log entry {index} contains a different index")))
         }
     }
 
-    fn seal_record(&self, table: &str, key: &[u8], plain: &[u8]) -> Vec<u8> {
-        self.sealing
-            .seal(&format::context(self.identity.node_id, table, key), plain)
+    fn seal_record(&self, table: &str, key: &[u8], plaintext: &[u8]) -> Vec<u8> {
+        self.sealing_key.seal(
+            &format::associated_data(self.identity.node_id, table, key),
+            plaintext,
+        )
     }
 
     fn open_record(
@@ -266,17 +289,20 @@ impl StoreFile {
         key: &[u8],
         sealed: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, StorageError> {
-        self.sealing
-            .open(&format::context(self.identity.node_id, table, key), sealed)
+        self.sealing_key
+            .open(
+                &format::associated_data(self.identity.node_id, table, key),
+                sealed,
+            )
             .map_err(|_| {
                 let key = std::str::from_utf8(key).map_or_else(|_| hex::encode(key), str::to_owned);
-                self.corrupt(format!(
+                self.corrupt_error(format!(
                     "record {key} of table {table} failed authentication"
                 ))
             })
     }
 
-    fn corrupt(&self, what: impl ToString) -> StorageError {
-        corrupt(&self.path, &what.to_string())
+    fn corrupt_error(&self, message: impl ToString) -> StorageError {
+        corrupt_error(&self.path, &message.to_string())
     }
 }

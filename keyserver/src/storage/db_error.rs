@@ -9,39 +9,39 @@ use super::error::StorageError;
 
 /// The failure of a database operation: either a raw redb error or an already classified storage
 /// error.
-pub(super) enum Fault {
-    Library(redb::Error),
-    Known(StorageError),
+pub(super) enum DbError {
+    Redb(redb::Error),
+    Storage(StorageError),
 }
 
-impl<E: Into<redb::Error>> From<E> for Fault {
+impl<E: Into<redb::Error>> From<E> for DbError {
     fn from(error: E) -> Self {
-        Self::Library(error.into())
+        Self::Redb(error.into())
     }
 }
 
-impl From<StorageError> for Fault {
+impl From<StorageError> for DbError {
     fn from(error: StorageError) -> Self {
-        Self::Known(error)
+        Self::Storage(error)
     }
 }
 
 /// Runs `operation` and converts a failure into a storage error that names `action`. redb can panic
 /// on damaged pages, so a panic is reported as corruption.
-pub(super) fn guarded<T>(
+pub(super) fn run_db_operation<T>(
     path: &Path,
     action: &'static str,
-    act: impl FnOnce() -> Result<T, Fault>,
+    operation: impl FnOnce() -> Result<T, DbError>,
 ) -> Result<T, StorageError> {
-    match catch_unwind(AssertUnwindSafe(act)) {
-        Ok(Ok(done)) => Ok(done),
-        Ok(Err(Fault::Library(error))) => Err(classify(path, action, error)),
-        Ok(Err(Fault::Known(error))) => Err(error),
-        Err(panic) => Err(corrupt(path, &words(&*panic))),
+    match catch_unwind(AssertUnwindSafe(operation)) {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(DbError::Redb(error))) => Err(classify(path, action, error)),
+        Ok(Err(DbError::Storage(error))) => Err(error),
+        Err(panic) => Err(corrupt_error(path, &panic_message(&*panic))),
     }
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     panic
         .downcast_ref::<String>()
         .cloned()
@@ -49,21 +49,25 @@ fn words(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "unreadable structure".to_owned())
 }
 
-pub(super) fn foreign(path: &Path, what: &str) -> StorageError {
+pub(super) fn foreign_file_error(path: &Path, what: &str) -> StorageError {
     StorageError::Foreign {
         path: path.to_owned(),
         what: what.to_owned(),
     }
 }
 
-pub(super) fn corrupt(path: &Path, what: &str) -> StorageError {
+pub(super) fn corrupt_error(path: &Path, what: &str) -> StorageError {
     StorageError::Corrupt {
         path: path.to_owned(),
         what: what.to_owned(),
     }
 }
 
-pub(super) fn environment(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
+pub(super) fn environment_error(
+    path: &Path,
+    action: &'static str,
+    error: &io::Error,
+) -> StorageError {
     StorageError::Environment {
         path: path.to_owned(),
         action,
@@ -71,7 +75,7 @@ pub(super) fn environment(path: &Path, action: &'static str, error: &io::Error) 
     }
 }
 
-pub(super) fn disk(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
+pub(super) fn disk_error(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::DiskFull {
             path: path.to_owned(),
@@ -87,10 +91,10 @@ pub(super) fn disk(path: &Path, action: &'static str, error: &io::Error) -> Stor
 
 fn classify(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
     match error {
-        redb::Error::Io(error) => disk(path, action, &error),
-        redb::Error::Corrupted(what) => corrupt(path, &what),
+        redb::Error::Io(error) => disk_error(path, action, &error),
+        redb::Error::Corrupted(what) => corrupt_error(path, &what),
         redb::Error::TableDoesNotExist(table) => {
-            corrupt(path, &format!("table {table} is missing"))
+            corrupt_error(path, &format!("table {table} is missing"))
         }
         other => StorageError::Disk {
             path: path.to_owned(),

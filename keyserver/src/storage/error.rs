@@ -94,7 +94,7 @@ impl StorageError {
         match self {
             Self::Locked { .. } => exit::LOCKED,
             Self::Foreign { .. } | Self::NewerFormat { .. } | Self::ForeignIncarnation { .. } => {
-                exit::FOREIGN
+                exit::FOREIGN_DATA
             }
             Self::WrongSealingKey { .. } | Self::Corrupt { .. } => exit::CORRUPT,
             Self::DiskFull { .. } | Self::Disk { .. } => exit::DISK,

@@ -6,33 +6,34 @@ use super::sealing::{SealingKeyId, checksum};
 use crate::raft_types::{Incarnation, NodeId};
 
 /// Version of the store format, which covers this module's tables and the records of `raft_layout`.
-pub const FORMAT: u32 = 2;
+pub const FORMAT_VERSION: u32 = 2;
 const MAGIC: &[u8; 8] = b"GETVPNKS";
 const HEADER_LENGTH: usize = 8 + 4 + 8 + 1 + 16 + 8 + 8;
 
 /// Table with the plaintext header and a sealed copy of it.
-pub(super) const HEADER: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("header");
+pub(super) const HEADER_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("header");
 /// Log entries by index, sealed.
-pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+pub(super) const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// Table with the sealed vote, committed log ID and purged log ID.
-pub(super) const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
+pub(super) const STATE_TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
 /// Table with the latest snapshot and its metadata, both sealed.
-pub(super) const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
+pub(super) const SNAPSHOT_TABLE: TableDefinition<'_, &str, &[u8]> =
+    TableDefinition::new("snapshot");
 
-pub(super) const PLAIN: &str = "plain";
-pub(super) const SEALED: &str = "sealed";
-pub(super) const VOTE: &str = "vote";
-pub(super) const COMMITTED: &str = "committed";
-pub(super) const PURGED: &str = "purged";
+pub(super) const PLAIN_HEADER_RECORD: &str = "plain";
+pub(super) const SEALED_HEADER_RECORD: &str = "sealed";
+pub(super) const VOTE_RECORD: &str = "vote";
+pub(super) const COMMITTED_RECORD: &str = "committed";
+pub(super) const PURGED_RECORD: &str = "purged";
 /// Name of the record that preserves member evictions when the log is discarded. Older releases
 /// ignore this record.
-pub(super) const EVICTIONS: &str = "evictions";
-pub(super) const META: &str = "meta";
-pub(super) const DATA: &str = "data";
+pub(super) const EVICTIONS_RECORD: &str = "evictions";
+pub(super) const SNAPSHOT_META_RECORD: &str = "meta";
+pub(super) const SNAPSHOT_DATA_RECORD: &str = "data";
 
 /// The node and Raft cluster that a store belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// Random node ID, generated when the store is created.
     pub node_id: NodeId,
     /// ID of the Raft cluster, or `None` until the node joins a cluster.
@@ -42,24 +43,24 @@ pub struct Identity {
 /// The contents of the store's plaintext header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
-    pub(super) identity: Identity,
+    pub(super) identity: NodeIdentity,
     pub(super) sealing_key: SealingKeyId,
 }
 
 /// An error parsing the store header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    Foreign,
+    BadMagic,
     Newer(u32),
     Older(u32),
     Damaged,
 }
 
 impl Header {
-    pub(super) fn write(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_LENGTH);
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&FORMAT.to_be_bytes());
+        out.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
         out.extend_from_slice(&self.identity.node_id.to_be_bytes());
         out.push(u8::from(self.identity.incarnation.is_some()));
         out.extend_from_slice(&self.identity.incarnation.map_or([0; 16], |it| it.0));
@@ -69,24 +70,24 @@ impl Header {
         out
     }
 
-    pub(super) fn parse(octets: &[u8]) -> Result<Self, HeaderError> {
-        let (magic, rest) = octets
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let (magic, rest) = bytes
             .split_first_chunk::<8>()
-            .ok_or(HeaderError::Foreign)?;
+            .ok_or(HeaderError::BadMagic)?;
         if magic != MAGIC {
-            return Err(HeaderError::Foreign);
+            return Err(HeaderError::BadMagic);
         }
         let (format, rest) = rest.split_first_chunk::<4>().ok_or(HeaderError::Damaged)?;
         let format = u32::from_be_bytes(*format);
-        if format > FORMAT {
+        if format > FORMAT_VERSION {
             return Err(HeaderError::Newer(format));
         }
-        if format > 0 && format < FORMAT {
+        if format > 0 && format < FORMAT_VERSION {
             return Err(HeaderError::Older(format));
         }
-        let body = octets.len().checked_sub(8).ok_or(HeaderError::Damaged)?;
-        let (covered, sum) = octets.split_at_checked(body).ok_or(HeaderError::Damaged)?;
-        if format == 0 || octets.len() != HEADER_LENGTH || checksum(covered) != sum {
+        let body = bytes.len().checked_sub(8).ok_or(HeaderError::Damaged)?;
+        let (covered, sum) = bytes.split_at_checked(body).ok_or(HeaderError::Damaged)?;
+        if format == 0 || bytes.len() != HEADER_LENGTH || checksum(covered) != sum {
             return Err(HeaderError::Damaged);
         }
         let (node_id, rest) = rest.split_first_chunk::<8>().ok_or(HeaderError::Damaged)?;
@@ -94,7 +95,7 @@ impl Header {
         let (incarnation, rest) = rest.split_first_chunk::<16>().ok_or(HeaderError::Damaged)?;
         let (sealing_key, _) = rest.split_first_chunk::<8>().ok_or(HeaderError::Damaged)?;
         Ok(Self {
-            identity: Identity {
+            identity: NodeIdentity {
                 node_id: NodeId::from_be_bytes(*node_id),
                 incarnation: (*present == 1).then_some(Incarnation(*incarnation)),
             },
@@ -104,7 +105,7 @@ impl Header {
 }
 
 /// Builds the AEAD associated data that binds a sealed record to its node, table and key.
-pub(super) fn context(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
+pub(super) fn associated_data(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(9 + table.len() + key.len());
     out.extend_from_slice(&node_id.to_be_bytes());
     out.extend_from_slice(table.as_bytes());
@@ -119,7 +120,7 @@ mod tests {
 
     fn header() -> Header {
         Header {
-            identity: Identity {
+            identity: NodeIdentity {
                 node_id: 0x0102_0304_0506_0708,
                 incarnation: Some(Incarnation([9; 16])),
             },
@@ -128,28 +129,28 @@ mod tests {
     }
 
     #[test]
-    fn a_header_reads_back_as_written() {
-        assert_eq!(Header::parse(&header().write()), Ok(header()));
+    fn header_round_trips() {
+        assert_eq!(Header::parse(&header().encode()), Ok(header()));
         let fresh = Header {
-            identity: Identity {
+            identity: NodeIdentity {
                 incarnation: None,
                 ..header().identity
             },
             ..header()
         };
-        assert_eq!(Header::parse(&fresh.write()), Ok(fresh));
+        assert_eq!(Header::parse(&fresh.encode()), Ok(fresh));
     }
 
     #[test]
-    fn a_damaged_header_is_told_apart_from_a_foreign_and_a_newer_one() {
-        let good = header().write();
+    fn distinguishes_damaged_foreign_and_unsupported_headers() {
+        let good = header().encode();
         let mut damaged = good.clone();
         damaged[20] ^= 1;
         assert_eq!(Header::parse(&damaged), Err(HeaderError::Damaged));
         assert_eq!(Header::parse(&good[..30]), Err(HeaderError::Damaged));
         assert_eq!(
             Header::parse(b"SQLite format 3\0"),
-            Err(HeaderError::Foreign)
+            Err(HeaderError::BadMagic)
         );
         let mut other = good;
         other[11] = 3;

@@ -4,10 +4,10 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
-use super::db_error::environment;
+use super::db_error::environment_error;
 use super::error::StorageError;
 
-const NAME: &str = "keyserver.lock";
+const LOCK_FILE_NAME: &str = "keyserver.lock";
 
 /// An exclusive lock on a data directory. The kernel releases it when the process exits or crashes.
 #[derive(Debug)]
@@ -18,15 +18,15 @@ pub(super) struct DirectoryLock {
 impl DirectoryLock {
     /// Locks `directory` without blocking. Fails with [`StorageError::Locked`] if another process
     /// holds the lock, or with [`StorageError::Environment`] if the lock file cannot be created.
-    pub(super) fn take(directory: &Path) -> Result<Self, StorageError> {
-        let path = directory.join(NAME);
+    pub(super) fn try_acquire(directory: &Path) -> Result<Self, StorageError> {
+        let path = directory.join(LOCK_FILE_NAME);
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(false)
             .read(true)
             .write(true)
             .open(&path)
-            .map_err(|error| environment(&path, "open the lock file", &error))?;
+            .map_err(|error| environment_error(&path, "open the lock file", &error))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -40,7 +40,7 @@ impl DirectoryLock {
                 return Err(StorageError::Locked { path, holder });
             }
             Err(TryLockError::Error(error)) => {
-                return Err(environment(&path, "lock the file", &error));
+                return Err(environment_error(&path, "lock the file", &error));
             }
         }
         // Record this PID so that a second process can report the lock holder. Ignore errors,
@@ -66,14 +66,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_holder_is_refused_and_told_the_first() {
+    fn second_lock_fails_and_reports_holder_pid() {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let first = DirectoryLock::take(directory.path()).expect("the lock is free");
-        let error = DirectoryLock::take(directory.path()).expect_err("held");
+        let first = DirectoryLock::try_acquire(directory.path()).expect("the lock is free");
+        let error = DirectoryLock::try_acquire(directory.path()).expect_err("held");
         assert!(matches!(error, StorageError::Locked { .. }));
         assert!(error.to_string().contains(&std::process::id().to_string()));
         assert_eq!(error.exit_code(), runtime::exit::LOCKED);
         drop(first);
-        DirectoryLock::take(directory.path()).expect("released");
+        DirectoryLock::try_acquire(directory.path()).expect("released");
     }
 }

@@ -12,7 +12,7 @@ use crate::raft_types::{Entry, LogId, Types, Vote};
 
 /// Maximum number of entries returned by one limited log read, which always returns at least one
 /// entry.
-const LARGEST_READ: u64 = 256;
+const MAX_ENTRIES_PER_READ: u64 = 256;
 
 impl RaftLogReader<Types> for Store {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -38,7 +38,7 @@ impl RaftLogReader<Types> for Store {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.try_get_log_entries(start..end.min(start.saturating_add(LARGEST_READ)))
+        self.try_get_log_entries(start..end.min(start.saturating_add(MAX_ENTRIES_PER_READ)))
             .await
     }
 
@@ -51,7 +51,7 @@ impl RaftLogStorage<Types> for Store {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let (last_purged_log_id, last_log_id) = self.bounds();
+        let (last_purged_log_id, last_log_id) = self.log_bounds();
         Ok(LogState {
             last_purged_log_id,
             last_log_id,

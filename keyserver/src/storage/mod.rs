@@ -18,6 +18,6 @@ mod store;
 mod writer;
 
 pub use error::StorageError;
-pub use format::{FORMAT, Identity};
+pub use format::{FORMAT_VERSION, NodeIdentity};
 pub use sealing::{OpenError, SealingKey, SealingKeyId};
 pub use store::Store;

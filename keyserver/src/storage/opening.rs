@@ -5,73 +5,80 @@ use std::path::Path;
 
 use redb::{Database, ReadableDatabase, TableError};
 
-use super::db_error::{Fault, corrupt, disk, environment, foreign, guarded};
+use super::db_error::{
+    DbError, corrupt_error, disk_error, environment_error, foreign_file_error, run_db_operation,
+};
 use super::error::StorageError;
 use super::format::{
-    self, FORMAT, HEADER, Header, HeaderError, Identity, LOG, PLAIN, SEALED, SNAPSHOT, STATE,
+    self, FORMAT_VERSION, HEADER_TABLE, Header, HeaderError, LOG_TABLE, NodeIdentity,
+    PLAIN_HEADER_RECORD, SEALED_HEADER_RECORD, SNAPSHOT_TABLE, STATE_TABLE,
 };
 use super::sealing::SealingKey;
 
-const CACHE_OCTETS: usize = 16 << 20;
+const CACHE_BYTES: usize = 16 << 20;
 
 /// Creates a store under a temporary name and renames it, so that a crash never leaves a partially
 /// initialized store file.
 pub(super) fn create(
     directory: &Path,
     path: &Path,
-    sealing: &SealingKey,
+    sealing_key: &SealingKey,
 ) -> Result<(), StorageError> {
     let temporary = path.with_extension("redb.new");
     if let Err(error) = std::fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(environment(
+        return Err(environment_error(
             &temporary,
             "remove an unfinished store",
             &error,
         ));
     }
-    let identity = Identity {
+    let identity = NodeIdentity {
         node_id: u64::from_be_bytes(runtime::entropy::bytes()).max(1),
         incarnation: None,
     };
-    guarded(&temporary, "creating the store", || {
+    run_db_operation(&temporary, "creating the store", || {
         let database = builder().create(&temporary)?;
         let mut transaction = database.begin_write()?;
         transaction.set_quick_repair(true);
-        write_header(&mut transaction.open_table(HEADER)?, &identity, sealing)?;
-        transaction.open_table(LOG)?;
-        transaction.open_table(STATE)?;
-        transaction.open_table(SNAPSHOT)?;
+        write_header(
+            &mut transaction.open_table(HEADER_TABLE)?,
+            &identity,
+            sealing_key,
+        )?;
+        transaction.open_table(LOG_TABLE)?;
+        transaction.open_table(STATE_TABLE)?;
+        transaction.open_table(SNAPSHOT_TABLE)?;
         transaction.commit()?;
         database.close()?;
         Ok(())
     })?;
     std::fs::rename(&temporary, path)
-        .map_err(|error| environment(&temporary, "move the new store into place", &error))?;
+        .map_err(|error| environment_error(&temporary, "move the new store into place", &error))?;
     std::fs::File::open(directory)
         .and_then(|directory| directory.sync_all())
-        .map_err(|error| disk(directory, "syncing the data directory", &error))
+        .map_err(|error| disk_error(directory, "syncing the data directory", &error))
 }
 
 /// Returns the redb builder with the settings used for every store.
 pub(super) fn builder() -> redb::Builder {
     let mut builder = redb::Builder::new();
     builder
-        .set_cache_size(CACHE_OCTETS)
+        .set_cache_size(CACHE_BYTES)
         .set_check_integrity_on_open(true);
     builder
 }
 
 pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
-    guarded(path, "opening the store", || {
+    run_db_operation(path, "opening the store", || {
         builder().open(path).map_err(|error| match error {
             redb::DatabaseError::Storage(redb::StorageError::Io(error))
                 if error.kind() == io::ErrorKind::InvalidData =>
             {
-                foreign(path, &error.to_string()).into()
+                foreign_file_error(path, &error.to_string()).into()
             }
-            redb::DatabaseError::DatabaseAlreadyOpen => Fault::Known(StorageError::Locked {
+            redb::DatabaseError::DatabaseAlreadyOpen => DbError::Storage(StorageError::Locked {
                 path: path.to_owned(),
                 holder: "(unknown)".to_owned(),
             }),
@@ -83,61 +90,72 @@ pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
 pub(super) fn read_header(
     database: &Database,
     path: &Path,
-    sealing: &SealingKey,
+    sealing_key: &SealingKey,
 ) -> Result<Header, StorageError> {
-    guarded(path, "reading the header", || {
-        let headless = || foreign(path, "a redb file without a key server's header");
+    run_db_operation(path, "reading the header", || {
+        let missing_header =
+            || foreign_file_error(path, "a redb file without a key server's header");
         let transaction = database.begin_read()?;
-        let table = match transaction.open_table(HEADER) {
+        let table = match transaction.open_table(HEADER_TABLE) {
             Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
-                return Err(headless().into());
+                return Err(missing_header().into());
             }
             other => other?,
         };
-        let plain = table.get(PLAIN)?.ok_or_else(headless)?;
+        let plain = table.get(PLAIN_HEADER_RECORD)?.ok_or_else(missing_header)?;
         let header = Header::parse(plain.value()).map_err(|error| match error {
-            HeaderError::Foreign => foreign(path, "the header has the wrong magic number"),
+            HeaderError::BadMagic => {
+                foreign_file_error(path, "the header has the wrong magic number")
+            }
             HeaderError::Newer(found) => StorageError::NewerFormat {
                 path: path.to_owned(),
                 found,
-                known: FORMAT,
+                known: FORMAT_VERSION,
             },
-            HeaderError::Older(found) => foreign(
+            HeaderError::Older(found) => foreign_file_error(
                 path,
                 &format!("a store in format {found}, which only an unreleased version wrote"),
             ),
-            HeaderError::Damaged => corrupt(path, "the header fails its checksum"),
+            HeaderError::Damaged => corrupt_error(path, "the header fails its checksum"),
         })?;
-        if header.sealing_key != sealing.id() {
-            return Err(Fault::Known(StorageError::WrongSealingKey {
+        if header.sealing_key != sealing_key.id() {
+            return Err(DbError::Storage(StorageError::WrongSealingKey {
                 path: path.to_owned(),
                 sealed_under: hex::encode(header.sealing_key),
-                given: hex::encode(sealing.id()),
+                given: hex::encode(sealing_key.id()),
             }));
         }
         let sealed = table
-            .get(SEALED)?
-            .ok_or_else(|| corrupt(path, "the sealed header is missing"))?;
-        let context = format::context(header.identity.node_id, "header", SEALED.as_bytes());
-        match sealing.open(&context, sealed.value()) {
+            .get(SEALED_HEADER_RECORD)?
+            .ok_or_else(|| corrupt_error(path, "the sealed header is missing"))?;
+        let context = format::associated_data(
+            header.identity.node_id,
+            "header",
+            SEALED_HEADER_RECORD.as_bytes(),
+        );
+        match sealing_key.open(&context, sealed.value()) {
             Ok(copy) if copy.as_slice() == plain.value() => Ok(header),
-            _ => Err(corrupt(path, "the header differs from its sealed copy").into()),
+            _ => Err(corrupt_error(path, "the header differs from its sealed copy").into()),
         }
     })
 }
 
 pub(super) fn write_header(
     table: &mut redb::Table<'_, &str, &[u8]>,
-    identity: &Identity,
-    sealing: &SealingKey,
+    identity: &NodeIdentity,
+    sealing_key: &SealingKey,
 ) -> Result<(), redb::StorageError> {
     let plain = Header {
         identity: *identity,
-        sealing_key: sealing.id(),
+        sealing_key: sealing_key.id(),
     }
-    .write();
-    let context = format::context(identity.node_id, "header", SEALED.as_bytes());
-    table.insert(PLAIN, plain.as_slice())?;
-    table.insert(SEALED, sealing.seal(&context, &plain).as_slice())?;
+    .encode();
+    let context =
+        format::associated_data(identity.node_id, "header", SEALED_HEADER_RECORD.as_bytes());
+    table.insert(PLAIN_HEADER_RECORD, plain.as_slice())?;
+    table.insert(
+        SEALED_HEADER_RECORD,
+        sealing_key.seal(&context, &plain).as_slice(),
+    )?;
     Ok(())
 }

@@ -16,8 +16,8 @@ use zeroize::Zeroizing;
 use super::error::StorageError;
 
 const VERSION: u8 = 1;
-const SALT: usize = 32;
-const TAG: usize = 16;
+const SALT_LEN: usize = 32;
+const TAG_LEN: usize = 16;
 const DATA_KEY_LABEL: &[u8] = b"getvpn record data key 1";
 const KEY_ID_LABEL: &[u8] = b"getvpn sealing key identifier 1";
 
@@ -26,7 +26,7 @@ pub type SealingKeyId = [u8; 8];
 
 /// The master key that encrypts a store. It is kept outside the data volume.
 pub struct SealingKey {
-    octets: Zeroizing<[u8; 32]>,
+    bytes: Zeroizing<[u8; 32]>,
 }
 
 /// An authentication failure of a record that is corrupt, was swapped, or was sealed under another
@@ -37,31 +37,34 @@ pub struct OpenError;
 
 impl SealingKey {
     /// Creates a key from 32 uniformly random bytes.
-    pub fn new(octets: [u8; 32]) -> Self {
+    pub fn new(bytes: [u8; 32]) -> Self {
         Self {
-            octets: Zeroizing::new(octets),
+            bytes: Zeroizing::new(bytes),
         }
     }
 
     /// Reads a key of 64 hexadecimal digits from `path`, ignoring surrounding whitespace. A
     /// returned [`StorageError::SealingKey`] never contains the file's contents.
     pub fn from_file(path: &Path) -> Result<Self, StorageError> {
-        let refuse = |what: String| StorageError::SealingKey {
+        let key_error = |what: String| StorageError::SealingKey {
             path: path.to_owned(),
             what,
         };
-        let text = runtime::text::read(path).map_err(|error| refuse(error.to_string()))?;
+        let text = runtime::text::read(path).map_err(|error| key_error(error.to_string()))?;
         let digits = text.trim();
         if digits.len() != 64 {
-            return Err(refuse(format!("the file has {} characters", digits.len())));
+            return Err(key_error(format!(
+                "the file has {} characters",
+                digits.len()
+            )));
         }
-        let mut octets = [0; 32];
-        hex::decode_to_slice(digits, &mut octets)
-            .map_err(|_| refuse("the file contains non-hexadecimal characters".to_owned()))?;
-        if octets == [0; 32] {
-            return Err(refuse("all digits are zero".to_owned()));
+        let mut bytes = [0; 32];
+        hex::decode_to_slice(digits, &mut bytes)
+            .map_err(|_| key_error("the file contains non-hexadecimal characters".to_owned()))?;
+        if bytes == [0; 32] {
+            return Err(key_error("all digits are zero".to_owned()));
         }
-        Ok(Self::new(octets))
+        Ok(Self::new(bytes))
     }
 
     /// Returns an identifier of this key that is safe to log.
@@ -74,19 +77,19 @@ impl SealingKey {
 
     /// Encrypts `plaintext` with `context` as associated data. The result is 49 bytes longer than
     /// the input.
-    pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
-        let salt: [u8; SALT] = runtime::entropy::bytes();
+    pub fn seal(&self, context: &[u8], plaintext: &[u8]) -> Vec<u8> {
+        let salt: [u8; SALT_LEN] = runtime::entropy::bytes();
         let sealed = self
             .cipher(&salt)
             .encrypt(
                 &Nonce::default(),
                 Payload {
-                    msg: plain,
+                    msg: plaintext,
                     aad: context,
                 },
             )
             .expect("AES-GCM accepts every length below 64 GiB");
-        let mut out = Vec::with_capacity(1 + SALT + sealed.len());
+        let mut out = Vec::with_capacity(1 + SALT_LEN + sealed.len());
         out.push(VERSION);
         out.extend_from_slice(&salt);
         out.extend_from_slice(&sealed);
@@ -97,8 +100,8 @@ impl SealingKey {
     /// modified or `context` differs.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let (version, rest) = sealed.split_first().ok_or(OpenError)?;
-        let (salt, sealed) = rest.split_first_chunk::<SALT>().ok_or(OpenError)?;
-        if *version != VERSION || sealed.len() < TAG {
+        let (salt, sealed) = rest.split_first_chunk::<SALT_LEN>().ok_or(OpenError)?;
+        if *version != VERSION || sealed.len() < TAG_LEN {
             return Err(OpenError);
         }
         self.cipher(salt)
@@ -113,13 +116,13 @@ impl SealingKey {
             .map_err(|_| OpenError)
     }
 
-    fn cipher(&self, salt: &[u8; SALT]) -> Aes256Gcm {
+    fn cipher(&self, salt: &[u8; SALT_LEN]) -> Aes256Gcm {
         let tag = self.hmac(&[DATA_KEY_LABEL, salt]);
         Aes256Gcm::new_from_slice(tag.as_ref()).expect("HMAC-SHA-256 gives 32 bytes")
     }
 
     fn hmac(&self, parts: &[&[u8]]) -> hmac::Tag {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, self.octets.as_slice());
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.bytes.as_slice());
         let mut context = hmac::Context::with_key(&key);
         for part in parts {
             context.update(part);
@@ -130,8 +133,8 @@ impl SealingKey {
 
 /// Returns the first 8 bytes of the SHA-256 digest. The checksum distinguishes a corrupt plaintext
 /// header from a file of another kind.
-pub(super) fn checksum(octets: &[u8]) -> [u8; 8] {
-    let digest = digest::digest(&digest::SHA256, octets);
+pub(super) fn checksum(bytes: &[u8]) -> [u8; 8] {
+    let digest = digest::digest(&digest::SHA256, bytes);
     let mut out = [0; 8];
     out.copy_from_slice(digest.as_ref().split_at(8).0);
     out
@@ -146,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_again() {
+    fn sealed_record_round_trips() {
         let sealed = key().seal(b"log 5", b"a command");
         assert_eq!(sealed.len(), 9 + 49);
         assert_eq!(
@@ -156,12 +159,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_octets_are_never_sealed_under_the_same_data_key() {
+    fn each_seal_uses_a_fresh_data_key() {
         assert_ne!(key().seal(b"c", b"same"), key().seal(b"c", b"same"));
     }
 
     #[test]
-    fn every_single_flipped_bit_is_noticed() {
+    fn detects_every_single_bit_flip() {
         let sealed = key().seal(b"log 5", b"a command");
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
@@ -171,13 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn a_record_moved_to_another_place_does_not_open() {
+    fn rejects_record_with_different_context() {
         let sealed = key().seal(b"log 5", b"a command");
         assert_eq!(key().open(b"log 6", &sealed), Err(OpenError));
     }
 
     #[test]
-    fn another_key_does_not_open_and_has_another_identifier() {
+    fn different_key_fails_to_open_and_has_different_id() {
         let other = SealingKey::new([8; 32]);
         let sealed = key().seal(b"c", b"plain");
         assert_eq!(other.open(b"c", &sealed), Err(OpenError));
@@ -185,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_records_are_refused() {
+    fn rejects_truncated_records() {
         let sealed = key().seal(b"c", b"plain");
         for length in 0..sealed.len() {
             assert_eq!(key().open(b"c", &sealed[..length]), Err(OpenError));
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_with_anything_but_64_digits_is_refused_by_name() {
+    fn invalid_key_file_error_names_the_file() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let path = directory.path().join("sealing.key");
         for bad in ["", "abcd", &"zz".repeat(32), &"00".repeat(32)] {

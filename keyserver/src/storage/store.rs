@@ -15,15 +15,15 @@ use runtime::lock;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::database::{Change, Recovered, StoreFile};
-use super::db_error::{corrupt, environment};
+use super::database::{Change, RecoveredState, StoreFile};
+use super::db_error::{corrupt_error, environment_error};
 use super::error::StorageError;
-use super::format::{EVICTIONS, Identity, PURGED, VOTE};
+use super::format::{EVICTIONS_RECORD, NodeIdentity, PURGED_RECORD, VOTE_RECORD};
 use super::sealing::SealingKey;
-use super::writer::{self, Done, Operation};
+use super::writer::{self, Completion, Operation};
 use crate::raft_layout;
 use crate::raft_types::{
-    Entry, Incarnation, LogId, NodeId, SnapshotMeta, SnapshotOctets, Types, Vote,
+    Entry, Incarnation, LogId, NodeId, SnapshotBytes, SnapshotMeta, Types, Vote,
 };
 
 /// A cloneable handle to the open store. The file is closed when the last clone is dropped.
@@ -34,7 +34,7 @@ pub struct Store {
 
 struct Shared {
     file: Arc<StoreFile>,
-    memory: Arc<Mutex<Memory>>,
+    cache: Arc<Mutex<CachedState>>,
     /// Queue of the writer thread. `None` only while the store is being dropped.
     queue: Option<Sender<Operation>>,
     thread: Option<JoinHandle<()>>,
@@ -43,8 +43,8 @@ struct Shared {
 }
 
 /// In-memory copy of the store's metadata and unflushed log entries.
-struct Memory {
-    identity: Identity,
+struct CachedState {
+    identity: NodeIdentity,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -52,53 +52,56 @@ struct Memory {
     /// Entries that are readable but not yet durable, by index, with the sequence number of the
     /// append that added them.
     pending: BTreeMap<u64, (u64, Entry)>,
-    appends: u64,
+    append_sequence: u64,
     /// Last log ID of the newest snapshot that this process has queued for writing.
     snapshot: Option<LogId>,
     /// Bytes of log entries appended since this process last stored a snapshot.
-    since_snapshot: usize,
+    bytes_since_snapshot: usize,
 }
 
 impl Store {
     /// Opens the store in `directory`, or creates it with a random node ID.
     ///
     /// Every record is verified. See [`StorageError`] for the possible failures.
-    pub fn open(directory: &Path, sealing: SealingKey) -> Result<Self, StorageError> {
-        let (file, recovered) = StoreFile::open(directory, sealing)?;
-        Self::serve(file, recovered)
+    pub fn open(directory: &Path, sealing_key: SealingKey) -> Result<Self, StorageError> {
+        let (file, recovered) = StoreFile::open(directory, sealing_key)?;
+        Self::from_file(file, recovered)
     }
 
     /// Creates the store for an open file and starts its writer thread.
-    pub(super) fn serve(file: StoreFile, recovered: Recovered) -> Result<Self, StorageError> {
+    pub(super) fn from_file(
+        file: StoreFile,
+        recovered: RecoveredState,
+    ) -> Result<Self, StorageError> {
         let file = Arc::new(file);
-        let memory = Memory {
+        let cache = CachedState {
             identity: file.identity(),
             vote: recovered.vote,
             committed: recovered.committed,
             purged: recovered.purged,
             last: recovered.last,
             pending: BTreeMap::new(),
-            appends: 0,
+            append_sequence: 0,
             snapshot: None,
-            since_snapshot: 0,
+            bytes_since_snapshot: 0,
         };
-        let running = writer::start(file.clone())
-            .map_err(|error| environment(file.path(), "start the writer thread", &error))?;
+        let writer_handle = writer::start(file.clone())
+            .map_err(|error| environment_error(file.path(), "start the writer thread", &error))?;
         Ok(Self {
             shared: Arc::new(Shared {
                 file,
-                memory: Arc::new(Mutex::new(memory)),
-                queue: Some(running.queue),
-                thread: Some(running.thread),
-                failure: running.failure,
+                cache: Arc::new(Mutex::new(cache)),
+                queue: Some(writer_handle.queue),
+                thread: Some(writer_handle.thread),
+                failure: writer_handle.failure,
                 evictions: recovered.evictions,
             }),
         })
     }
 
     /// Returns the node ID and cluster ID of this store.
-    pub fn identity(&self) -> Identity {
-        self.memory().identity
+    pub fn identity(&self) -> NodeIdentity {
+        self.cache().identity
     }
 
     /// Returns the Raft node ID stored in this data directory.
@@ -108,14 +111,14 @@ impl Store {
 
     /// Returns a receiver for the store's first write error. The store writes nothing after that
     /// error.
-    pub fn failure(&self) -> watch::Receiver<Option<StorageError>> {
+    pub fn watch_failure(&self) -> watch::Receiver<Option<StorageError>> {
         self.shared.failure.clone()
     }
 
     /// Persists the ID of the Raft cluster that this store belongs to. Does nothing if the same ID
     /// is already set. Fails with [`StorageError::ForeignIncarnation`] if a different ID is set, or
     /// with a write error.
-    pub async fn adopt(&self, incarnation: Incarnation) -> Result<(), StorageError> {
+    pub async fn set_incarnation(&self, incarnation: Incarnation) -> Result<(), StorageError> {
         let identity = self.identity();
         match identity.incarnation {
             Some(stored) if stored == incarnation => return Ok(()),
@@ -128,18 +131,18 @@ impl Store {
             }
             None => {}
         }
-        let identity = Identity {
+        let identity = NodeIdentity {
             incarnation: Some(incarnation),
             ..identity
         };
         self.write(vec![Change::Identity(identity)]).await?;
-        self.memory().identity = identity;
+        self.cache().identity = identity;
         Ok(())
     }
 
     /// Reads the latest snapshot. Fails with [`StorageError`] if it cannot be read or fails
     /// authentication.
-    pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotOctets)>, StorageError> {
+    pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotBytes)>, StorageError> {
         self.shared.file.snapshot()
     }
 
@@ -150,31 +153,31 @@ impl Store {
     pub async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
-        data: SnapshotOctets,
+        data: SnapshotBytes,
     ) -> Result<(), StorageError> {
         let written = {
-            let mut memory = self.memory();
-            if meta.last_log_id < memory.snapshot {
+            let mut cache = self.cache();
+            if meta.last_log_id < cache.snapshot {
                 return Ok(());
             }
-            memory.snapshot = meta.last_log_id;
-            let meta = raft_layout::write(meta);
+            cache.snapshot = meta.last_log_id;
+            let meta = raft_layout::encode(meta);
             // Enqueue while holding the lock so that the writer receives snapshots in order.
-            self.order(vec![Change::Snapshot { meta, data }])
+            self.enqueue(vec![Change::Snapshot { meta, data }])
         };
-        self.finish(written).await?;
-        self.memory().since_snapshot = 0;
+        self.wait_until_durable(written).await?;
+        self.cache().bytes_since_snapshot = 0;
         Ok(())
     }
 
     /// Returns the number of bytes appended to the log since this process last stored a snapshot.
-    pub fn octets_since_snapshot(&self) -> usize {
-        self.memory().since_snapshot
+    pub fn bytes_since_snapshot(&self) -> usize {
+        self.cache().bytes_since_snapshot
     }
 
     /// Returns the ID of the last entry of the log.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
-        self.memory().last
+        self.cache().last
     }
 
     /// Discards the log and the snapshot, and stores `evictions` in the same transaction. The node
@@ -202,40 +205,43 @@ impl Store {
     fn evictions_record(&self, evictions: &[Eviction]) -> Result<Change, StorageError> {
         let record = postcard::to_stdvec(evictions);
         let record =
-            record.map_err(|error| corrupt(self.shared.file.path(), &error.to_string()))?;
+            record.map_err(|error| corrupt_error(self.shared.file.path(), &error.to_string()))?;
         Ok(Change::State {
-            name: EVICTIONS,
+            name: EVICTIONS_RECORD,
             record: Zeroizing::new(record),
         })
     }
 
     pub(super) fn vote(&self) -> Option<Vote> {
-        self.memory().vote
+        self.cache().vote
     }
 
     /// Returns the ID of the last entry that is known to be committed.
     pub(crate) fn committed(&self) -> Option<LogId> {
-        self.memory().committed
+        self.cache().committed
     }
 
     /// Returns the IDs of the last purged entry and the last log entry.
-    pub(super) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
-        let memory = self.memory();
-        (memory.purged, memory.last)
+    pub(super) fn log_bounds(&self) -> (Option<LogId>, Option<LogId>) {
+        let cache = self.cache();
+        (cache.purged, cache.last)
     }
 
     pub(super) async fn save_vote(&self, vote: &Vote) -> Result<(), StorageError> {
-        let record = raft_layout::write(vote);
-        self.write(vec![Change::State { name: VOTE, record }])
-            .await?;
-        self.memory().vote = Some(*vote);
+        let record = raft_layout::encode(vote);
+        self.write(vec![Change::State {
+            name: VOTE_RECORD,
+            record,
+        }])
+        .await?;
+        self.cache().vote = Some(*vote);
         Ok(())
     }
 
     pub(super) fn save_committed(&self, committed: Option<LogId>) {
-        self.memory().committed = committed;
+        self.cache().committed = committed;
         if let Some(committed) = committed {
-            self.send(Operation::Committed(raft_layout::write(&committed)));
+            self.send(Operation::Committed(raft_layout::encode(&committed)));
         }
     }
 
@@ -243,71 +249,71 @@ impl Store {
     /// durable.
     pub(super) fn append(&self, entries: Vec<Entry>, callback: IOFlushed<Types>) {
         let mut changes = Vec::with_capacity(entries.len());
-        let mut memory = self.memory();
-        memory.appends += 1;
-        let append = memory.appends;
+        let mut cache = self.cache();
+        cache.append_sequence += 1;
+        let append = cache.append_sequence;
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index()).collect();
         for entry in entries {
             let index = entry.log_id.index();
-            let record = raft_layout::write(&entry);
-            memory.since_snapshot = memory.since_snapshot.saturating_add(record.len());
+            let record = raft_layout::encode(&entry);
+            cache.bytes_since_snapshot = cache.bytes_since_snapshot.saturating_add(record.len());
             changes.push(Change::Entry { index, record });
-            memory.last = Some(entry.log_id);
-            memory.pending.insert(index, (append, entry));
+            cache.last = Some(entry.log_id);
+            cache.pending.insert(index, (append, entry));
         }
-        drop(memory);
-        let shared = self.shared.memory.clone();
+        drop(cache);
+        let shared = self.shared.cache.clone();
         let release = Box::new(move || {
-            let mut memory = lock(&shared);
+            let mut cache = lock(&shared);
             for index in indexes {
-                if memory
+                if cache
                     .pending
                     .get(&index)
-                    .is_some_and(|(by, _)| *by == append)
+                    .is_some_and(|(sequence, _)| *sequence == append)
                 {
-                    memory.pending.remove(&index);
+                    cache.pending.remove(&index);
                 }
             }
         });
         self.send(Operation::Write {
             changes,
-            done: Done::Appended(callback, release),
+            done: Completion::Appended(callback, release),
         });
     }
 
     pub(super) async fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        if self.memory().last.is_none_or(|last| last.index() < index) {
+        if self.cache().last.is_none_or(|last| last.index() < index) {
             return Ok(());
         }
         let previous = match index.checked_sub(1) {
             None => None,
             Some(previous) => match self.entries(previous, previous)?.pop() {
                 Some(entry) => Some(entry.log_id),
-                None => self.memory().purged,
+                None => self.cache().purged,
             },
         };
         {
-            let mut memory = self.memory();
-            memory.pending.split_off(&index);
-            memory.last = previous;
+            let mut cache = self.cache();
+            cache.pending.split_off(&index);
+            cache.last = previous;
         }
         self.write(vec![Change::TruncateFrom { index }]).await
     }
 
     pub(super) async fn purge(&self, through: LogId) -> Result<(), StorageError> {
-        let record = raft_layout::write(&through);
+        let record = raft_layout::encode(&through);
         let index = through.index();
         self.write(vec![
             Change::State {
-                name: PURGED,
+                name: PURGED_RECORD,
                 record,
             },
             Change::PurgeThrough { index },
         ])
         .await?;
-        let mut memory = self.memory();
-        memory.purged = memory.purged.max(Some(through));
-        memory.last = memory.last.max(Some(through));
+        let mut cache = self.cache();
+        cache.purged = cache.purged.max(Some(through));
+        cache.last = cache.last.max(Some(through));
         Ok(())
     }
 
@@ -316,16 +322,16 @@ impl Store {
         // Read the pending entries before the file. An entry that is no longer pending is already
         // durable, so the later file read will find it.
         let (first, last, mut recent) = {
-            let memory = self.memory();
-            let Some(newest) = memory.last.map(|id| id.index()) else {
+            let cache = self.cache();
+            let Some(newest) = cache.last.map(|id| id.index()) else {
                 return Ok(Vec::new());
             };
-            let oldest = memory.purged.map_or(0, |id| id.index().saturating_add(1));
+            let oldest = cache.purged.map_or(0, |id| id.index().saturating_add(1));
             let (first, last) = (first.max(oldest), last.min(newest));
             if first > last {
                 return Ok(Vec::new());
             }
-            let recent: Vec<Entry> = memory
+            let recent: Vec<Entry> = cache
                 .pending
                 .range(first..=last)
                 .map(|(_, (_, entry))| entry.clone())
@@ -344,29 +350,29 @@ impl Store {
         let start = entries.first().map_or(first, |entry| entry.log_id.index());
         for (entry, expected) in entries.iter().zip(start..) {
             if entry.log_id.index() != expected {
-                let what = format!("log entry {expected} is missing");
-                return Err(corrupt(self.shared.file.path(), &what));
+                let message = format!("log entry {expected} is missing");
+                return Err(corrupt_error(self.shared.file.path(), &message));
             }
         }
         Ok(entries)
     }
 
     async fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {
-        self.finish(self.order(changes)).await
+        self.wait_until_durable(self.enqueue(changes)).await
     }
 
     /// Queues `changes` for the writer thread, which applies them in order.
-    fn order(&self, changes: Vec<Change>) -> oneshot::Receiver<Result<(), StorageError>> {
+    fn enqueue(&self, changes: Vec<Change>) -> oneshot::Receiver<Result<(), StorageError>> {
         let (sender, receiver) = oneshot::channel();
         self.send(Operation::Write {
             changes,
-            done: Done::Answer(sender),
+            done: Completion::Reply(sender),
         });
         receiver
     }
 
     /// Waits until the queued changes are durable.
-    async fn finish(
+    async fn wait_until_durable(
         &self,
         written: oneshot::Receiver<Result<(), StorageError>>,
     ) -> Result<(), StorageError> {
@@ -388,8 +394,8 @@ impl Store {
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        lock(&self.shared.memory)
+    fn cache(&self) -> MutexGuard<'_, CachedState> {
+        lock(&self.shared.cache)
     }
 }
 

@@ -14,30 +14,33 @@ use zeroize::Zeroizing;
 
 use super::database::{Change, StoreFile};
 use super::error::StorageError;
-use super::format::COMMITTED;
+use super::format::COMMITTED_RECORD;
 use crate::raft_types::Types;
 
-const LARGEST_GROUP: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 
 /// The notification to deliver once a write is durable.
-pub(super) enum Done {
+pub(super) enum Completion {
     /// openraft's flush callback for a log append, and a closure that removes the entries from the
     /// [store](super::store)'s pending map.
     Appended(IOFlushed<Types>, Box<dyn FnOnce() + Send>),
     /// The response channel of a waiting caller.
-    Answer(oneshot::Sender<Result<(), StorageError>>),
+    Reply(oneshot::Sender<Result<(), StorageError>>),
 }
 
 /// A request to the writer.
 pub(super) enum Operation {
     /// Writes `changes` durably, then signals `done`.
-    Write { changes: Vec<Change>, done: Done },
+    Write {
+        changes: Vec<Change>,
+        done: Completion,
+    },
     /// Buffers the committed log ID, which is persisted with the next write or at shutdown.
     Committed(Zeroizing<Vec<u8>>),
 }
 
 /// Handle to the writer thread, which exits when `queue` is dropped.
-pub(super) struct Running {
+pub(super) struct WriterHandle {
     pub(super) queue: Sender<Operation>,
     /// Receiver for the first write error.
     pub(super) failure: watch::Receiver<Option<StorageError>>,
@@ -45,7 +48,7 @@ pub(super) struct Running {
 }
 
 /// Spawns the writer thread for `file`.
-pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<Running> {
+pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<WriterHandle> {
     let (queue, receiver) = std::sync::mpsc::channel();
     let (failure_sender, failure) = watch::channel(None);
     let writer = Writer {
@@ -56,7 +59,7 @@ pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<Running> {
     let thread = std::thread::Builder::new()
         .name("store-writer".to_owned())
         .spawn(move || writer.run(&receiver))?;
-    Ok(Running {
+    Ok(WriterHandle {
         queue,
         failure,
         thread,
@@ -72,45 +75,50 @@ struct Writer {
 impl Writer {
     fn run(mut self, operations: &Receiver<Operation>) {
         loop {
-            let mut ended = false;
+            let mut disconnected = false;
             let mut changes = Vec::new();
-            let mut waiting = Vec::new();
+            let mut completions = Vec::new();
             match operations.recv() {
-                Ok(operation) => self.gather(operation, &mut changes, &mut waiting),
-                Err(RecvError) => ended = true,
+                Ok(operation) => self.add_to_batch(operation, &mut changes, &mut completions),
+                Err(RecvError) => disconnected = true,
             }
-            while !ended && waiting.len() < LARGEST_GROUP {
+            while !disconnected && completions.len() < MAX_BATCH_SIZE {
                 match operations.try_recv() {
-                    Ok(operation) => self.gather(operation, &mut changes, &mut waiting),
+                    Ok(operation) => self.add_to_batch(operation, &mut changes, &mut completions),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
                 }
             }
-            if !waiting.is_empty() || ended {
-                self.commit(changes, waiting);
+            if !completions.is_empty() || disconnected {
+                self.commit(changes, completions);
             }
-            if ended {
+            if disconnected {
                 return;
             }
         }
     }
 
-    fn gather(&mut self, operation: Operation, changes: &mut Vec<Change>, waiting: &mut Vec<Done>) {
+    fn add_to_batch(
+        &mut self,
+        operation: Operation,
+        changes: &mut Vec<Change>,
+        completions: &mut Vec<Completion>,
+    ) {
         match operation {
             Operation::Write {
                 changes: more,
                 done,
             } => {
                 changes.extend(more);
-                waiting.push(done);
+                completions.push(done);
             }
             Operation::Committed(record) => self.committed = Some(record),
         }
     }
 
-    fn commit(&mut self, mut changes: Vec<Change>, waiting: Vec<Done>) {
+    fn commit(&mut self, mut changes: Vec<Change>, completions: Vec<Completion>) {
         if let Some(record) = self.committed.take() {
             changes.push(Change::State {
-                name: COMMITTED,
+                name: COMMITTED_RECORD,
                 record,
             });
         }
@@ -119,20 +127,20 @@ impl Writer {
             Some(error) => Err(error),
             None if changes.is_empty() => Ok(()),
             None => self.file.commit(&changes).inspect_err(|error| {
-                runtime::tell!(&crate::messages::STORE_FAILED, %error);
+                runtime::log_event!(&crate::messages::STORE_FAILED, %error);
                 self.failure.send_replace(Some(error.clone()));
             }),
         };
-        for done in waiting {
+        for done in completions {
             match done {
-                Done::Appended(callback, release) => {
+                Completion::Appended(callback, release) => {
                     if result.is_ok() {
                         release();
                     }
                     callback.io_completed(result.clone().map_err(Into::into));
                 }
                 // Ignore a failed send, which means that the caller is no longer waiting.
-                Done::Answer(sender) => drop(sender.send(result.clone())),
+                Completion::Reply(sender) => drop(sender.send(result.clone())),
             }
         }
     }

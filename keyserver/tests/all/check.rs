@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use crate::support::process::Processes;
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+type Ca = CertifiedIssuer<'static, KeyPair>;
 
 fn key() -> KeyPair {
     KeyPair::generate().expect("a key pair")
@@ -18,7 +18,7 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-fn authority(name: &str) -> CertificateParams {
+fn ca_params(name: &str) -> CertificateParams {
     let mut params = params(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params
@@ -40,69 +40,74 @@ fn check(configuration: &Path, chain: &[&str], key: &KeyPair, trust: &str) -> St
 }
 
 #[test]
-fn certificates_that_members_would_refuse_are_found_before_one_asks() {
+fn detects_certificates_that_members_would_reject() {
     const NAME: &str = "ks-0.keyserver.getvpn";
     let servers = Processes::prepare(1);
-    let path = servers.configuration(0);
+    let path = servers.config_path(0);
     let by_key = std::fs::read_to_string(&path).expect("readable");
     let files = "certificate: { chainFile: ike.pem, keyFile: ike.key, trustFile: ike-ca.pem }";
     let by_certificate = by_key.replace("preSharedKeysFile: psk.yaml", files);
     std::fs::write(&path, &by_certificate).expect("written");
 
-    let root = Authority::self_signed(authority("root"), key()).expect("an authority");
-    let middle = Authority::signed_by(authority("middle"), key(), &root).expect("an authority");
-    let own = key();
+    let root = Ca::self_signed(ca_params("root"), key()).expect("an authority");
+    let intermediate = Ca::signed_by(ca_params("middle"), key(), &root).expect("an authority");
+    let leaf_key = key();
     let issue = |params: CertificateParams| {
-        let certificate = params.signed_by(&own, &middle).expect("a certificate");
+        let certificate = params
+            .signed_by(&leaf_key, &intermediate)
+            .expect("a certificate");
         certificate.pem()
     };
-    let (good, middle_pem, root_pem) = (issue(params(NAME)), middle.pem(), root.pem());
-    let mut over = params(NAME);
-    over.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let (good, intermediate_pem, root_pem) = (issue(params(NAME)), intermediate.pem(), root.pem());
+    let mut expired = params(NAME);
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
 
-    let said = check(&path, &[&good, &middle_pem], &own, &root_pem);
+    let output = check(&path, &[&good, &intermediate_pem], &leaf_key, &root_pem);
     assert!(
-        said.contains("are usable") && !said.contains("reject"),
-        "{said}"
+        output.contains("are usable") && !output.contains("reject"),
+        "{output}"
     );
     assert!(
-        said.contains("ike.key: this key file is world-readable"),
-        "{said}"
+        output.contains("ike.key: this key file is world-readable"),
+        "{output}"
     );
-    let said = check(&path, &[&good], &own, &root_pem);
-    assert!(said.contains("warning: members that trust only"), "{said}");
+    let output = check(&path, &[&good], &leaf_key, &root_pem);
+    assert!(
+        output.contains("warning: members that trust only"),
+        "{output}"
+    );
     let other = issue(params("ks.example"));
-    for (chain, key, words) in [
+    for (chain, key, expected) in [
         (
-            vec![&good, &middle_pem],
+            vec![&good, &intermediate_pem],
             &key(),
             "the private key does not match",
         ),
-        (vec![&middle_pem, &good], &own, "wrong order"),
+        (vec![&intermediate_pem, &good], &leaf_key, "wrong order"),
         (
-            vec![&issue(over), &middle_pem],
-            &own,
+            vec![&issue(expired), &intermediate_pem],
+            &leaf_key,
             "expired on 2020-01-01",
         ),
-        (vec![&other, &middle_pem], &own, "ks.example"),
+        (vec![&other, &intermediate_pem], &leaf_key, "ks.example"),
     ] {
         let chain: Vec<&str> = chain.into_iter().map(String::as_str).collect();
-        let said = check(&path, &chain, key, &root_pem);
+        let output = check(&path, &chain, key, &root_pem);
         assert!(
-            said.starts_with("refused") && said.contains(words),
-            "{words}: {said}"
+            output.starts_with("refused") && output.contains(expected),
+            "{expected}: {output}"
         );
-        assert!(said.contains("ike.pem"), "{said}");
+        assert!(output.contains("ike.pem"), "{output}");
     }
-    let said = check(&path, &[&root_pem], root.key(), &root_pem);
-    assert!(said.contains("`CN=root` is a CA certificate"), "{said}");
+    let output = check(&path, &[&root_pem], root.key(), &root_pem);
+    assert!(output.contains("`CN=root` is a CA certificate"), "{output}");
 
     // With pre-shared keys configured, a name mismatch in the certificate is only a warning.
     let both = by_key.replace("psk.yaml", &format!("psk.yaml, {files}"));
     std::fs::write(&path, both).expect("written");
-    let said = check(&path, &[&other, &middle_pem], &own, &root_pem);
+    let output = check(&path, &[&other, &intermediate_pem], &leaf_key, &root_pem);
     assert!(
-        said.contains("warning: members without a pre-shared key"),
-        "{said}"
+        output.contains("warning: members without a pre-shared key"),
+        "{output}"
     );
 }

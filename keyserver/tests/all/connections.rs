@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::cluster::{
-    Authority, Cluster, PATIENCE, PATIENT, client_tls, fixed, server_tls, until,
+    Cluster, RELAXED_TIMING, TEST_TIMEOUT, TestCa, client_tls, constant_watch, server_tls,
+    wait_until,
 };
 use crate::support::open;
 use futures::future::select_all;
@@ -20,18 +21,18 @@ use tokio_rustls::TlsConnector;
 
 /// Returns Raft timing with election timeouts long enough that a busy host does not trigger an
 /// election.
-fn patient(heartbeat: Duration, connection_lifetime: Duration) -> Timing {
+fn relaxed_timing(heartbeat: Duration, connection_lifetime: Duration) -> Timing {
     Timing {
         heartbeat,
         election_minimum: Duration::from_secs(8),
         election_maximum: Duration::from_secs(10),
         connection_lifetime,
-        ..PATIENT
+        ..RELAXED_TIMING
     }
 }
 
 fn term(cluster: &Cluster, at: usize) -> u64 {
-    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
+    let mut metrics = cluster.node(at).consensus.handle.raft.metrics();
     metrics.borrow_and_update().current_term
 }
 
@@ -39,55 +40,55 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
 ///
 /// The gap is counted in timer ticks, rounded up. A stall of the whole test host therefore adds at
 /// most one tick.
-fn longest_silence(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
-    const STEP: u64 = 200;
-    let longest = Arc::new(AtomicU64::new(0));
-    let (noted, mut heard) = (
-        longest.clone(),
-        cluster.node(at).consensus.links.heard.clone(),
+fn track_max_heartbeat_gap(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
+    const TICK_MS: u64 = 200;
+    let max_gap = Arc::new(AtomicU64::new(0));
+    let (recorded, mut contact) = (
+        max_gap.clone(),
+        cluster.node(at).consensus.handle.leader_contact.clone(),
     );
     tokio::spawn(async move {
-        let mut silence = 0;
+        let mut gap = 0;
         loop {
-            match tokio::time::timeout(Duration::from_millis(STEP), heard.changed()).await {
-                Ok(Ok(())) => silence = 0,
+            match tokio::time::timeout(Duration::from_millis(TICK_MS), contact.changed()).await {
+                Ok(Ok(())) => gap = 0,
                 Ok(Err(_)) => return,
                 Err(_) => {
-                    silence += STEP;
-                    noted.fetch_max(silence + STEP, Ordering::Relaxed);
+                    gap += TICK_MS;
+                    recorded.fetch_max(gap + TICK_MS, Ordering::Relaxed);
                 }
             }
         }
     });
-    longest
+    max_gap
 }
 
 // GET VPN rows 75, 208, 215
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_are_replaced_before_their_end_and_no_announcement_is_missed() {
+async fn connections_are_renewed_without_missing_a_heartbeat() {
     // Renewal starts at least three seconds before a connection expires, and many commands are
     // replicated per heartbeat interval. These margins keep the test stable on a busy host.
     let (lifetime, heartbeat) = (Duration::from_secs(12), Duration::from_secs(2));
-    let cluster = Cluster::start_with(3, patient(heartbeat, lifetime)).await;
-    let primary = cluster.primary().await;
+    let cluster = Cluster::start_with_timing(3, relaxed_timing(heartbeat, lifetime)).await;
+    let primary = cluster.wait_for_primary().await;
     cluster.propose(primary, "first").await;
-    cluster.converged(&[b"first".to_vec()]).await;
+    cluster.wait_until_applied(&[b"first".to_vec()]).await;
     let before = (primary, term(&cluster, primary));
     let others: Vec<usize> = (0..3).filter(|index| *index != primary).collect();
-    let silences: Vec<_> = others
+    let gaps: Vec<_> = others
         .iter()
-        .map(|index| longest_silence(&cluster, *index))
+        .map(|index| track_max_heartbeat_gap(&cluster, *index))
         .collect();
     let renewed = |index: usize| cluster.node(index).renewed.get();
     let start = runtime::clock::now();
     let at_start: Vec<u64> = (0..3).map(renewed).collect();
     let times = |index: usize| renewed(index) - at_start[index];
-    let often = || (0..3).all(|index| times(index) >= 4);
+    let renewed_enough = || (0..3).all(|index| times(index) >= 4);
     // Propose commands on every key server for two connection lifetimes. On a busy host, continue
     // until the last renewals have happened.
     let mut expected = vec![b"first".to_vec()];
-    while runtime::clock::now() < start + lifetime * 2 || !often() {
-        let late = runtime::clock::now() > start + PATIENCE;
+    while runtime::clock::now() < start + lifetime * 2 || !renewed_enough() {
+        let late = runtime::clock::now() > start + TEST_TIMEOUT;
         assert!(!late, "replaced {:?} times", [0, 1, 2].map(times));
         for index in 0..3 {
             let command = format!("command {}", expected.len());
@@ -96,24 +97,27 @@ async fn connections_are_replaced_before_their_end_and_no_announcement_is_missed
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    cluster.converged(&expected).await;
+    cluster.wait_until_applied(&expected).await;
     println!("replaced {:?} connections", [0, 1, 2].map(times));
-    assert_eq!((cluster.primary().await, term(&cluster, primary)), before);
-    for longest in silences {
-        let longest = Duration::from_millis(longest.load(Ordering::Relaxed));
-        println!("longest silence {longest:?}");
+    assert_eq!(
+        (cluster.wait_for_primary().await, term(&cluster, primary)),
+        before
+    );
+    for max_gap in gaps {
+        let max_gap = Duration::from_millis(max_gap.load(Ordering::Relaxed));
+        println!("longest silence {max_gap:?}");
         // A missed heartbeat would cause a gap of two intervals.
-        assert!(longest < 2 * heartbeat, "{longest:?}");
+        assert!(max_gap < 2 * heartbeat, "{max_gap:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_is_used_at_once() {
+async fn connection_closes_on_certificate_expiry_and_recovers_after_renewal() {
     let heartbeat = Duration::from_millis(500);
-    let mut cluster = Cluster::prepare(3, patient(heartbeat, Duration::from_secs(3600)));
-    let life = Duration::from_secs(15);
-    let files = cluster.issue_for("ks-2", life);
-    let end = runtime::clock::now() + life;
+    let mut cluster = Cluster::prepare(3, relaxed_timing(heartbeat, Duration::from_secs(3600)));
+    let validity = Duration::from_secs(15);
+    let files = cluster.issue_with_validity("ks-2", validity);
+    let end = runtime::clock::now() + validity;
     // Connection expiry timers fire late on a busy host, so measure against a timer that is delayed
     // equally.
     let timer = tokio::spawn(async move {
@@ -123,23 +127,23 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     for index in 0..2 {
         cluster.restart(index).await;
     }
-    cluster.nodes[2] = Some(cluster.spawn_with(2, &files).await);
-    assert_eq!(cluster.primary().await, 0);
-    let heard = cluster.node(2).consensus.links.heard.clone();
-    let last = || heard.borrow().map(|heard| heard.at);
+    cluster.nodes[2] = Some(cluster.spawn_with_tls(2, &files).await);
+    assert_eq!(cluster.wait_for_primary().await, 0);
+    let contact = cluster.node(2).consensus.handle.leader_contact.clone();
+    let last = || contact.borrow().map(|contact| contact.at);
     let ended = timer.await.expect("no panic");
     let silent = || last().is_some_and(|at| runtime::clock::now() >= at + 6 * heartbeat);
-    until("ks-2 stops receiving heartbeats", || silent().then_some(())).await;
-    let last_word = last().expect("ks-2 received a heartbeat earlier");
+    wait_until("ks-2 stops receiving heartbeats", || silent().then_some(())).await;
+    let last_contact = last().expect("ks-2 received a heartbeat earlier");
     // Certificate validity has a resolution of one second, so a connection can still be established
     // during the last second.
     assert!(
-        last_word <= ended + Duration::from_secs(2),
+        last_contact <= ended + Duration::from_secs(2),
         "{:?}",
-        last_word - ended
+        last_contact - ended
     );
     assert!(
-        last_word + life / 3 >= end,
+        last_contact + validity / 3 >= end,
         "heartbeats stopped before the certificate expired"
     );
 
@@ -147,17 +151,17 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     let (server, client) = &cluster.node(2).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
-    until("ks-2 receives heartbeats again", || {
+    wait_until("ks-2 receives heartbeats again", || {
         (!silent()).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
-    let times = patient(Duration::from_millis(500), Duration::from_secs(3600));
-    let cluster = Cluster::start_with(3, times).await;
-    let primary = cluster.primary().await;
+async fn credentials_not_yet_trusted_by_peers_cause_no_outage() {
+    let times = relaxed_timing(Duration::from_millis(500), Duration::from_secs(3600));
+    let cluster = Cluster::start_with_timing(3, times).await;
+    let primary = cluster.wait_for_primary().await;
     // Propose on every key server so that the log and proposal connections are established.
     let mut expected = Vec::new();
     for index in 0..3 {
@@ -166,8 +170,8 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
         expected.push(command.into_bytes());
     }
     let before = term(&cluster, primary);
-    let elsewhere = tempfile::tempdir().expect("temporary directory");
-    let files = Authority::new(elsewhere.path()).issue("ks-0");
+    let other_directory = tempfile::tempdir().expect("temporary directory");
+    let files = TestCa::new(other_directory.path()).issue("ks-0");
     let (server, client) = &cluster.node(primary).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
@@ -179,9 +183,9 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
         expected.push(command.into_bytes());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    cluster.converged(&expected).await;
+    cluster.wait_until_applied(&expected).await;
     assert_eq!(
-        (cluster.primary().await, term(&cluster, primary)),
+        (cluster.wait_for_primary().await, term(&cluster, primary)),
         (primary, before)
     );
     assert_eq!(
@@ -197,7 +201,7 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
         client.send_replace(client_tls(&files));
     }
     let renewed = |index: usize| cluster.node(index).renewed.get() > 0;
-    until("all key servers have renewed connections", || {
+    wait_until("all key servers have renewed connections", || {
         (0..3).all(renewed).then_some(())
     })
     .await;
@@ -205,13 +209,13 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_holds_every_connection_makes_room_for_a_key_server_elsewhere() {
-    const PLACES: usize = 128;
+async fn one_host_cannot_exhaust_connection_slots() {
+    const MAX_CONNECTIONS: usize = 128;
     let cluster = Cluster::start(1).await;
     let address = cluster.addresses[0];
     let connector = TlsConnector::from(client_tls(&cluster.issue("ks-9")));
     let mut held = Vec::new();
-    for _ in 0..=PLACES {
+    for _ in 0..=MAX_CONNECTIONS {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 9], 0).into()).expect("bound");
         let stream = socket.connect(address).await.expect("it listens");
@@ -220,15 +224,15 @@ async fn a_host_that_holds_every_connection_makes_room_for_a_key_server_elsewher
     }
     // One connection exceeds the limit. Its closure shows that all slots are in use.
     let closed = held.iter_mut().map(|stream| Box::pin(stream.read_u8()));
-    let (closed, ..) = tokio::time::timeout(PATIENCE, select_all(closed))
+    let (closed, ..) = tokio::time::timeout(TEST_TIMEOUT, select_all(closed))
         .await
         .expect("the excess connection is closed");
     closed.expect_err("the server sends no data");
 
     let home = tempfile::tempdir().expect("a directory");
     let store = open(home.path()).expect("a store");
-    let credentials = fixed(client_tls(&cluster.issue("ks-1")));
+    let credentials = constant_watch(client_tls(&cluster.issue("ks-1")));
     let peers = Peers::new(store, credentials, Counter::default());
-    let hello = peers.hello(&address.to_string(), PATIENCE).await;
+    let hello = peers.hello(&address.to_string(), TEST_TIMEOUT).await;
     assert_eq!(hello.expect("an answer").node.name, "ks-0");
 }

@@ -5,17 +5,17 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::support::cluster::PATIENCE;
-use crate::support::process::{Processes, keyed, policy};
+use crate::support::cluster::TEST_TIMEOUT;
+use crate::support::process::{Processes, policy, wait_for_keys};
 use crds::admin::request::RekeyRequest;
-use keyserver::volume::Room;
+use keyserver::volume::DiskSpace;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// A small tmpfs mount.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn on(directory: &Path) -> Self {
+    fn new(directory: &Path) -> Self {
         std::fs::create_dir_all(directory).expect("a directory");
         let none = None::<&Path>;
         let options = Some("size=8m,mode=0700");
@@ -23,20 +23,20 @@ impl SmallDisk {
         Self(directory.to_owned())
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.0.join("filler")
     }
 
     /// Fills the disk until only `bytes` bytes are free.
-    fn leave(&self, octets: u64) {
-        let free = Room::of(&self.0).expect("mounted").free;
-        let filler = vec![0_u8; usize::try_from(free - octets).expect("a small disk")];
-        std::fs::write(self.filler(), filler).expect("there is room");
+    fn leave_free(&self, bytes: u64) {
+        let free = DiskSpace::for_directory(&self.0).expect("mounted").free;
+        let filler = vec![0_u8; usize::try_from(free - bytes).expect("a small disk")];
+        std::fs::write(self.filler_path(), filler).expect("there is room");
     }
 
     /// Fills the disk completely.
     fn fill(&self) {
-        let mut file = std::fs::File::create(self.filler()).expect("a file");
+        let mut file = std::fs::File::create(self.filler_path()).expect("a file");
         for size in [64 << 10, 4096, 1] {
             let block = vec![0_u8; size];
             while file.write_all(&block).is_ok() {}
@@ -52,21 +52,21 @@ impl Drop for SmallDisk {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
+async fn key_server_exits_on_full_disk_without_losing_data() {
     let mut servers = Processes::prepare(1);
-    let disk = SmallDisk::on(&servers.data(0));
+    let disk = SmallDisk::new(&servers.data_directory(0));
     servers.start(0);
-    servers.ready(0).await;
+    servers.wait_until_ready(0).await;
     let client = servers.client(&[0]);
     client
         .put_group(&policy("voice", 7))
         .await
         .expect("accepted");
-    let before = keyed(&client, "voice").await;
+    let before = wait_for_keys(&client, "voice").await;
 
     // The key server warns before the disk is completely full.
-    disk.leave(400 << 10);
-    servers.logged(0, "volume_nearly_full").await;
+    disk.leave_free(400 << 10);
+    servers.wait_for_log(0, "volume_nearly_full").await;
     let volume = client.status().await.expect("status").volume;
     assert!(
         volume.is_some_and(|volume| volume.nearly_full),
@@ -77,14 +77,14 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
             .get(0, "/metrics")
             .contains("getvpn_keyserver_volume_free_octets ")
     );
-    let checked = keyserver::process::check(&servers.configuration(0)).expect("usable");
+    let checked = keyserver::process::check(&servers.config_path(0)).expect("usable");
     assert!(
         checked.contains("of 8.0 MiB are free; free up space"),
         "{checked}"
     );
 
     disk.fill();
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     while !servers.log(0).contains("no space left") {
         // Retry until the log reports the full disk. The database file may have free pages for a
         // few more writes, and a rekey can also fail for other reasons.
@@ -98,7 +98,7 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    let status = servers.ended(0).await;
+    let status = servers.wait_for_exit(0).await;
     assert_eq!(status.code(), Some(i32::from(runtime::exit::DISK)));
     println!(
         "{}",
@@ -109,10 +109,10 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
             .unwrap_or_default()
     );
 
-    std::fs::remove_file(disk.filler()).expect("room");
+    std::fs::remove_file(disk.filler_path()).expect("room");
     servers.start(0);
-    servers.ready(0).await;
-    let after = keyed(&servers.client(&[0]), "voice").await;
+    servers.wait_until_ready(0).await;
+    let after = wait_for_keys(&servers.client(&[0]), "voice").await;
     assert_eq!(after.signing_key, before.signing_key);
     assert!(after.generation >= before.generation);
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::cluster::{Cluster, PATIENCE, PATIENT, until};
-use crate::support::commands::{commands, fill};
+use crate::support::cluster::{Cluster, RELAXED_TIMING, TEST_TIMEOUT, wait_until};
+use crate::support::commands::{commands, propose_commands};
 use keyserver::raft::{RemovalError, Role};
 use openraft::async_runtime::WatchReceiver;
 
 /// Returns the names of the voters according to key server `at`.
 fn voters(cluster: &Cluster, at: usize) -> BTreeSet<String> {
-    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
+    let mut metrics = cluster.node(at).consensus.handle.raft.metrics();
     let metrics = metrics.borrow_and_update();
     let membership = metrics.membership_config.membership();
     membership
@@ -23,37 +23,37 @@ fn names<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
     names.map(str::to_owned).into()
 }
 
-async fn voting<const N: usize>(cluster: &Cluster, at: usize, expected: [&str; N]) {
+async fn wait_for_voters<const N: usize>(cluster: &Cluster, at: usize, expected: [&str; N]) {
     let what = format!("{expected:?} vote");
-    until(&what, || {
+    wait_until(&what, || {
         (voters(cluster, at) == names(expected)).then_some(())
     })
     .await;
 }
 
 fn term(cluster: &Cluster, at: usize) -> u64 {
-    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
+    let mut metrics = cluster.node(at).consensus.handle.raft.metrics();
     metrics.borrow_and_update().current_term
 }
 
 /// Requests the removal of `name` from key server `at`. Retries an unfinished removal, which can
 /// occur on a busy host.
-async fn removal(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
-    let remover = cluster.node(at).consensus.links.clone();
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn try_remove(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
+    let remover = cluster.node(at).consensus.handle.clone();
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         match remover.remove_peer(name).await {
-            Err(RemovalError::Unfinished(why)) => {
-                assert!(runtime::clock::now() < deadline, "{name}: {why}");
+            Err(RemovalError::Unfinished(reason)) => {
+                assert!(runtime::clock::now() < deadline, "{name}: {reason}");
             }
-            answer => return answer,
+            result => return result,
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Pushes the current list of configured key servers to every running node.
-fn name_all(cluster: &Cluster) {
+fn reload_rosters(cluster: &Cluster) {
     for (index, node) in cluster.running() {
         node.roster.send_replace(cluster.roster(index));
     }
@@ -61,54 +61,54 @@ fn name_all(cluster: &Cluster) {
 
 /// Removes an existing key server through key server 0.
 async fn remove(cluster: &Cluster, name: &str) {
-    let answer = removal(cluster, 0, name).await;
+    let result = try_remove(cluster, 0, name).await;
     // `NotFound` means that an earlier attempt already completed the removal.
-    let gone = matches!(answer, Ok(()) | Err(RemovalError::Unknown(_)));
-    assert!(gone, "{name}: {answer:?}");
+    let gone = matches!(result, Ok(()) | Err(RemovalError::NotFound(_)));
+    assert!(gone, "{name}: {result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn key_servers_that_nobody_configured_are_refused_and_shown_until_they_are_named() {
-    let mut cluster = Cluster::prepare(5, PATIENT);
+async fn unconfigured_key_servers_are_rejected_until_configured() {
+    let mut cluster = Cluster::prepare(5, RELAXED_TIMING);
     cluster.configured = 1;
     cluster.restart(0).await;
-    assert_eq!(cluster.primary().await, 0);
-    fill(&cluster, 0, 0..3).await;
+    assert_eq!(cluster.wait_for_primary().await, 0);
+    propose_commands(&cluster, 0, 0..3).await;
     cluster.configured = 3;
     cluster.restart(1).await;
     cluster.restart(2).await;
-    until("both key servers are reported as rejected", || {
-        let foreign_peers = cluster.node(0).consensus.links.foreign_peers.clone();
-        let shown = foreign_peers.recent(runtime::clock::now());
-        let unnamed = shown.iter().filter(|it| it.incarnation.is_none());
-        (unnamed.count() == 2).then_some(())
+    wait_until("both key servers are reported as rejected", || {
+        let foreign_peers = cluster.node(0).consensus.handle.foreign_peers.clone();
+        let rejected = foreign_peers.recent(runtime::clock::now());
+        let unconfigured = rejected.iter().filter(|it| it.incarnation.is_none());
+        (unconfigured.count() == 2).then_some(())
     })
     .await;
-    let metrics = cluster.node(0).consensus.links.raft.metrics();
-    let taking_part = metrics.borrow_watched().membership_config.nodes().count();
-    assert_eq!(taking_part, 1);
-    name_all(&cluster);
-    voting(&cluster, 0, ["ks-0", "ks-1", "ks-2"]).await;
+    let metrics = cluster.node(0).consensus.handle.raft.metrics();
+    let node_count = metrics.borrow_watched().membership_config.nodes().count();
+    assert_eq!(node_count, 1);
+    reload_rosters(&cluster);
+    wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-2"]).await;
     cluster.configured = 5;
-    name_all(&cluster);
+    reload_rosters(&cluster);
     cluster.restart(3).await;
     cluster.restart(4).await;
-    voting(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
-    fill(&cluster, 4, 3..6).await;
-    cluster.converged(&commands(0..6)).await;
+    wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
+    propose_commands(&cluster, 4, 3..6).await;
+    cluster.wait_until_applied(&commands(0..6)).await;
     assert_eq!(
-        cluster.primary().await,
+        cluster.wait_for_primary().await,
         0,
         "new key servers must not preempt the primary"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_primary_takes_in_whom_its_changed_configuration_names() {
-    let mut cluster = Cluster::prepare(2, PATIENT);
+async fn primary_adds_key_server_after_config_reload() {
+    let mut cluster = Cluster::prepare(2, RELAXED_TIMING);
     cluster.configured = 1;
     cluster.restart(0).await;
-    cluster.primary().await;
+    cluster.wait_for_primary().await;
     // Give the new key server a wrong address for the primary, so that it cannot request to join.
     let mut stale = cluster.roster(1);
     stale.initial_members[0].address = "127.0.0.1:1".to_owned();
@@ -118,91 +118,91 @@ async fn the_primary_takes_in_whom_its_changed_configuration_names() {
     cluster.configured = 2;
     let roster = cluster.roster(0);
     cluster.node(0).roster.send_replace(roster);
-    fill(&cluster, 0, 0..2).await;
-    cluster.converged(&commands(0..2)).await;
+    propose_commands(&cluster, 0, 0..2).await;
+    cluster.wait_until_applied(&commands(0..2)).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_so() {
+async fn first_node_with_lost_volume_waits_for_unreachable_peers() {
     let mut cluster = Cluster::start(3).await;
-    cluster.primary().await;
-    fill(&cluster, 0, 0..3).await;
-    cluster.converged(&commands(0..3)).await;
+    cluster.wait_for_primary().await;
+    propose_commands(&cluster, 0, 0..3).await;
+    cluster.wait_until_applied(&commands(0..3)).await;
     for index in 0..3 {
         cluster.kill(index).await;
     }
     std::fs::remove_dir_all(cluster.directory(0)).expect("volume lost");
     cluster.restart(0).await;
-    until("ks-0 reports the unreachable peers", || {
-        let why = cluster.node(0).waits_for();
-        (why.contains("data directory is empty")
-            && why.contains("ks-1 (")
-            && why.contains("ks-2 ("))
+    wait_until("ks-0 reports the unreachable peers", || {
+        let reason = cluster.node(0).wait_reason();
+        (reason.contains("data directory is empty")
+            && reason.contains("ks-1 (")
+            && reason.contains("ks-2 ("))
         .then_some(())
     })
     .await;
     // Wait much longer than bootstrapping a new cluster would take.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let store = cluster.node(0).consensus.links.store.clone();
+    let store = cluster.node(0).consensus.handle.store.clone();
     assert_eq!(store.identity().incarnation, None);
     assert_eq!(
-        *cluster.node(0).consensus.links.role.borrow(),
+        *cluster.node(0).consensus.handle.role.borrow(),
         Role::Joining
     );
     drop(store);
     // A single surviving member has no quorum. The cluster recovers once the second member is back.
     cluster.restart(1).await;
-    until("ks-0 detects the existing cluster", || {
-        let why = cluster.node(0).waits_for();
-        (why.contains("belongs to an existing cluster") || why.contains("contacted this one"))
+    wait_until("ks-0 detects the existing cluster", || {
+        let reason = cluster.node(0).wait_reason();
+        (reason.contains("belongs to an existing cluster") || reason.contains("contacted this one"))
             .then_some(())
     })
     .await;
     cluster.restart(2).await;
-    cluster.converged(&commands(0..3)).await;
-    voting(&cluster, 1, ["ks-0", "ks-1", "ks-2"]).await;
+    cluster.wait_until_applied(&commands(0..3)).await;
+    wait_for_voters(&cluster, 1, ["ks-0", "ks-1", "ks-2"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_disturbs_nobody() {
+async fn removed_key_server_cannot_rejoin_or_disrupt_with_old_volume() {
     let mut cluster = Cluster::start(4).await;
-    assert_eq!(cluster.primary().await, 0);
-    fill(&cluster, 0, 0..3).await;
-    cluster.converged(&commands(0..3)).await;
-    voting(&cluster, 0, ["ks-0", "ks-1", "ks-2"]).await;
+    assert_eq!(cluster.wait_for_primary().await, 0);
+    propose_commands(&cluster, 0, 0..3).await;
+    cluster.wait_until_applied(&commands(0..3)).await;
+    wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-2"]).await;
     assert_eq!(
-        removal(&cluster, 0, "ks-7").await,
-        Err(RemovalError::Unknown("ks-7".to_owned()))
+        try_remove(&cluster, 0, "ks-7").await,
+        Err(RemovalError::NotFound("ks-7".to_owned()))
     );
     assert_eq!(
-        removal(&cluster, 0, "ks-0").await,
-        Err(RemovalError::Leads("ks-0".to_owned()))
+        try_remove(&cluster, 0, "ks-0").await,
+        Err(RemovalError::IsLeader("ks-0".to_owned()))
     );
     assert_eq!(
-        removal(&cluster, 1, "ks-2").await,
+        try_remove(&cluster, 1, "ks-2").await,
         Err(RemovalError::NotPrimary)
     );
     // Remove a running voter. The learner is promoted to replace it.
     remove(&cluster, "ks-2").await;
-    voting(&cluster, 0, ["ks-0", "ks-1", "ks-3"]).await;
-    let before = (term(&cluster, 0), cluster.primary().await);
-    until("ks-2 reports that it was removed", || {
+    wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-3"]).await;
+    let before = (term(&cluster, 0), cluster.wait_for_primary().await);
+    wait_until("ks-2 reports that it was removed", || {
         cluster
             .node(2)
-            .waits_for()
+            .wait_reason()
             .contains("was removed from the group")
             .then_some(())
     })
     .await;
     cluster.kill(2).await;
     cluster.restart(2).await;
-    until(
+    wait_until(
         "ks-2 reports its removal after a restart with its old volume",
         || {
             cluster
                 .node(2)
-                .waits_for()
+                .wait_reason()
                 .contains("was removed from the group")
                 .then_some(())
         },
@@ -211,11 +211,14 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     // The removed key server stays out even though the configuration still lists it.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0", "ks-1", "ks-3"]));
-    assert_eq!((term(&cluster, 0), cluster.primary().await), before);
+    assert_eq!(
+        (term(&cluster, 0), cluster.wait_for_primary().await),
+        before
+    );
 
     // The removal remains in effect under the next primary.
     cluster.kill(0).await;
-    let next = cluster.primary().await;
+    let next = cluster.wait_for_primary().await;
     assert_ne!(next, 2);
     cluster.restart(0).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -225,8 +228,8 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     cluster.kill(2).await;
     std::fs::remove_dir_all(cluster.directory(2)).expect("emptied");
     cluster.restart(2).await;
-    fill(&cluster, next, 3..5).await;
-    until("ks-2 has applied all commands", || {
+    propose_commands(&cluster, next, 3..5).await;
+    wait_until("ks-2 has applied all commands", || {
         (cluster.node(2).journal.commands() == commands(0..5)).then_some(())
     })
     .await;
@@ -235,53 +238,56 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_shrinks_from_five_to_one_without_losing_an_entry() {
     let mut cluster = Cluster::start(5).await;
-    assert_eq!(cluster.primary().await, 0);
-    voting(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
+    assert_eq!(cluster.wait_for_primary().await, 0);
+    wait_for_voters(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
     for (number, index) in (0..).zip([4, 3, 2, 1]) {
-        fill(&cluster, 0, number..number + 1).await;
+        propose_commands(&cluster, 0, number..number + 1).await;
         remove(&cluster, &format!("ks-{index}")).await;
         cluster.kill(index).await;
     }
-    fill(&cluster, 0, 4..6).await;
-    cluster.converged(&commands(0..6)).await;
+    propose_commands(&cluster, 0, 4..6).await;
+    cluster.wait_until_applied(&commands(0..6)).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_key_servers_the_one_that_ends_hands_its_vote_to_the_other() {
+async fn sole_voter_transfers_vote_to_learner_on_shutdown() {
     let mut cluster = Cluster::start(2).await;
-    assert_eq!(cluster.primary().await, 0);
-    fill(&cluster, 1, 0..3).await;
-    cluster.converged(&commands(0..3)).await;
+    assert_eq!(cluster.wait_for_primary().await, 0);
+    propose_commands(&cluster, 1, 0..3).await;
+    cluster.wait_until_applied(&commands(0..3)).await;
     let node = cluster.nodes[0].take().expect("it runs");
     let started = runtime::clock::now();
     node.consensus.shutdown().await;
     drop(node.journal);
-    assert_eq!(cluster.primary().await, 1);
+    assert_eq!(cluster.wait_for_primary().await, 1);
     println!(
         "handover took {} ms",
         runtime::clock::now().duration_since(started).as_millis()
     );
-    fill(&cluster, 1, 3..5).await;
+    propose_commands(&cluster, 1, 3..5).await;
     assert_eq!(voters(&cluster, 1), names(["ks-1"]));
-    cluster.released(0).await;
+    cluster.wait_until_released(0).await;
     cluster.restart(0).await;
-    cluster.converged(&commands(0..5)).await;
-    assert_eq!(cluster.primary().await, 1);
+    cluster.wait_until_applied(&commands(0..5)).await;
+    assert_eq!(cluster.wait_for_primary().await, 1);
     // Transfer leadership back to ks-0. Retry, because ks-0 becomes a candidate only after it has
     // acknowledged the replicated log.
-    let leads = |index| {
+    let is_primary = |index| {
         matches!(
-            *cluster.node(index).consensus.links.role.borrow(),
+            *cluster.node(index).consensus.handle.role.borrow(),
             Role::Primary { .. }
         )
     };
-    let successor = cluster.node(1).consensus.links.clone();
-    let deadline = runtime::clock::now() + PATIENCE;
-    while successor.hand_over().await.is_none() && !leads(0) {
+    let successor = cluster.node(1).consensus.handle.clone();
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
+    while successor.transfer_leadership().await.is_none() && !is_primary(0) {
         assert!(runtime::clock::now() < deadline, "ks-0 does not take over");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The former leader may take a moment to update its role.
-    until("ks-0 alone leads", || (leads(0) && !leads(1)).then_some(())).await;
+    wait_until("ks-0 alone leads", || {
+        (is_primary(0) && !is_primary(1)).then_some(())
+    })
+    .await;
 }

@@ -2,30 +2,30 @@
 
 use crds::admin::request::RekeyRequest;
 
-use crate::support::cluster::{PATIENCE, until};
+use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
-use crate::support::process::{Processes, keyed, policy};
+use crate::support::process::{Processes, policy, wait_for_keys};
 
 /// Length of a traffic key in bytes, excluding the salt.
-const KEY: usize = 32;
+const KEY_LEN: usize = 32;
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn of_a_traffic_key_that_was_replaced_no_copy_is_left_in_any_key_server() {
-    let servers = Processes::prepare(3).all_ready().await;
+async fn replaced_traffic_key_is_erased_from_all_key_servers() {
+    let servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[0, 1, 2]);
     let mut policy = policy("voice", 7);
     (policy.activation_delay_ms, policy.deactivation_delay_ms) = (1_000, 1_000);
     client.put_group(&policy).await.expect("accepted");
-    keyed(&client, "voice").await;
+    wait_for_keys(&client, "voice").await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike(1));
+    member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(1));
     let registered = |member: &Member| member.registrations == 1;
-    member.until("it is registered", registered).await;
+    member.run_until("it is registered", registered).await;
 
     let copies = |index: usize| -> usize {
         let keys = member.keys.iter();
-        keys.map(|key| servers.copies(index, &key.as_bytes()[..KEY]))
+        keys.map(|key| servers.count_in_memory(index, &key.as_bytes()[..KEY_LEN]))
             .sum()
     };
     for index in 0..3 {
@@ -37,7 +37,7 @@ async fn of_a_traffic_key_that_was_replaced_no_copy_is_left_in_any_key_server() 
     };
     client.rekey("voice", &replace).await.expect("committed");
     for index in 0..3 {
-        let what = format!("key server {index} has erased the old keys, within {PATIENCE:?}");
-        until(&what, || (copies(index) == 0).then_some(())).await;
+        let what = format!("key server {index} has erased the old keys, within {TEST_TIMEOUT:?}");
+        wait_until(&what, || (copies(index) == 0).then_some(())).await;
     }
 }

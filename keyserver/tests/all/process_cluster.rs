@@ -3,18 +3,20 @@
 
 use std::time::Duration;
 
-use crate::support::cluster::{PATIENCE, until};
+use crate::support::assert_faster_than;
+use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
-use crate::support::process::{Processes, keyed, policy, removal, remove, shows};
-use crate::support::within;
+use crate::support::process::{
+    Processes, policy, remove, try_remove, wait_for_keys, wait_for_status,
+};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::RekeyRequest;
 use nix::sys::signal::Signal;
 
 #[tokio::test]
-async fn replicas_are_told_apart_by_their_environment_and_call_each_other_by_name() {
-    let servers = Processes::prepare_shared(3).all_ready().await;
+async fn replicas_take_identity_from_environment_and_connect_by_host_name() {
+    let servers = Processes::prepare_shared(3).start_all().await;
     let status = servers.client(&[1]).status().await.expect("status");
     assert_eq!(status.name, "ks-1");
     assert_eq!(status.primary.as_deref(), Some("ks-0"));
@@ -40,10 +42,10 @@ async fn replicas_are_told_apart_by_their_environment_and_call_each_other_by_nam
 }
 
 #[tokio::test]
-async fn without_its_name_or_addresses_a_replica_says_which_variable_is_missing() {
+async fn startup_error_names_missing_environment_variable() {
     let servers = Processes::prepare_shared(1);
-    let path = servers.configuration(0);
-    for (variable, words) in [
+    let path = servers.config_path(0);
+    for (variable, expected) in [
         ("GETVPN_NAME", "name: is absent and GETVPN_NAME is not set"),
         (
             "GETVPN_ADDRESSES",
@@ -63,17 +65,17 @@ async fn without_its_name_or_addresses_a_replica_says_which_variable_is_missing(
             Some(i32::from(runtime::exit::USAGE)),
             "{variable}"
         );
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(words), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(expected), "{stderr}");
     }
 }
 
 #[tokio::test]
-async fn a_replica_that_waits_for_the_others_rests() {
+async fn replica_waiting_for_peers_does_not_spin() {
     let mut servers = Processes::prepare_shared(3);
     servers.start(0);
     let client = servers.client(&[0]);
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     while client.status().await.is_err() {
         assert!(
             runtime::clock::now() < deadline,
@@ -81,29 +83,29 @@ async fn a_replica_that_waits_for_the_others_rests() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let (before, window) = (servers.processor_time(0), Duration::from_secs(2));
+    let (before, window) = (servers.cpu_time(0), Duration::from_secs(2));
     tokio::time::sleep(window).await;
-    let used = servers.processor_time(0).saturating_sub(before);
+    let used = servers.cpu_time(0).saturating_sub(before);
     assert!(used < window / 2, "{used:?} of CPU time in {window:?}");
 }
 
 #[tokio::test]
-async fn a_primary_that_ends_in_order_leaves_no_gap() {
+async fn graceful_shutdown_of_primary_causes_no_outage() {
     // Without a leadership transfer, electing a new primary would take longer than this limit.
-    within(Duration::from_secs(6), async || {
-        let mut servers = Processes::prepare_shared(3).all_ready().await;
+    assert_faster_than(Duration::from_secs(6), async || {
+        let mut servers = Processes::prepare_shared(3).start_all().await;
         let client = servers.client(&[1, 2]);
         client
             .put_group(&policy("voice", 7))
             .await
             .expect("accepted");
-        keyed(&client, "voice").await;
+        wait_for_keys(&client, "voice").await;
         let started = runtime::clock::now();
-        let ending = std::thread::spawn(move || {
-            let status = servers.end(0, Signal::SIGTERM);
+        let shutdown = std::thread::spawn(move || {
+            let status = servers.stop(0, Signal::SIGTERM);
             (servers, status)
         });
-        shows(&client, "another key server is primary", |status| {
+        wait_for_status(&client, "another key server is primary", |status| {
             let primary = status.primary.as_deref();
             primary.is_some_and(|primary| primary != "ks-0")
         })
@@ -111,11 +113,11 @@ async fn a_primary_that_ends_in_order_leaves_no_gap() {
         // The new primary appears in the status before it accepts changes, so retry.
         while let Err(error) = client.rekey("voice", &RekeyRequest::default()).await {
             let waited = runtime::clock::now().duration_since(started);
-            assert!(waited < PATIENCE, "{error}");
+            assert!(waited < TEST_TIMEOUT, "{error}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let gap = runtime::clock::now().duration_since(started);
-        let (servers, status) = ending.join().expect("it ended");
+        let (servers, status) = shutdown.join().expect("it ended");
         assert!(status.success(), "{}", servers.log(0));
         let ended = runtime::clock::now().duration_since(started);
         println!("a gap of {gap:?}, and {ended:?} until it ended");
@@ -130,27 +132,30 @@ async fn a_primary_that_ends_in_order_leaves_no_gap() {
 }
 
 #[tokio::test]
-async fn a_primary_asked_to_remove_itself_hands_over_goes_and_stays_out() {
-    let mut servers = Processes::prepare_shared(3).all_ready().await;
+async fn removed_primary_transfers_leadership_and_cannot_rejoin() {
+    let mut servers = Processes::prepare_shared(3).start_all().await;
     let client = servers.client(&[0, 1, 2]);
-    shows(&client, "ks-0 leads", |status| {
+    wait_for_status(&client, "ks-0 leads", |status| {
         status.primary.as_deref() == Some("ks-0")
     })
     .await;
-    assert_eq!(removal(&client, "ks-9").await, Err(ErrorCode::PeerNotFound));
+    assert_eq!(
+        try_remove(&client, "ks-9").await,
+        Err(ErrorCode::PeerNotFound)
+    );
     remove(&client, "ks-0").await;
     let others = servers.client(&[1, 2]);
     // A replica's status may briefly lag behind the primary's.
-    let status = shows(&others, "two are left and one of them leads", |status| {
+    let status = wait_for_status(&others, "two are left and one of them leads", |status| {
         status.peers.len() < 3 && status.primary.is_some()
     })
     .await;
     let left: Vec<&str> = status.peers.iter().map(|peer| peer.name.as_str()).collect();
     assert_eq!(left, ["ks-1", "ks-2"]);
     let term = status.term;
-    servers.end(0, Signal::SIGTERM);
+    servers.stop(0, Signal::SIGTERM);
     servers.start(0);
-    until("the removed key server reports why it is not ready", || {
+    wait_until("the removed key server reports why it is not ready", || {
         servers
             .try_get(0, "/readyz")?
             .contains("was removed from the group; delete it, or empty its dataDirectory")
@@ -173,25 +178,27 @@ async fn a_primary_asked_to_remove_itself_hands_over_goes_and_stays_out() {
 }
 
 #[tokio::test]
-async fn a_running_key_server_follows_its_configuration_and_survives_a_bad_one() {
+async fn reloads_configuration_and_ignores_invalid_file() {
     let mut servers = Processes::prepare_shared(2);
-    servers.name(0, 1);
+    servers.set_configured_count(0, 1);
     servers.start(0);
-    servers.ready(0).await;
-    let good = std::fs::read_to_string(servers.configuration(0)).expect("readable");
-    std::fs::write(servers.configuration(0), "initialMembers: [").expect("written");
+    servers.wait_until_ready(0).await;
+    let good = std::fs::read_to_string(servers.config_path(0)).expect("readable");
+    std::fs::write(servers.config_path(0), "initialMembers: [").expect("written");
     servers
-        .logged(0, "the changed configuration is invalid")
+        .wait_for_log(0, "the changed configuration is invalid")
         .await;
-    std::fs::write(servers.configuration(0), good).expect("written");
-    servers.name(0, 2);
-    servers.logged(0, "has a new list of key servers").await;
+    std::fs::write(servers.config_path(0), good).expect("written");
+    servers.set_configured_count(0, 2);
+    servers
+        .wait_for_log(0, "has a new list of key servers")
+        .await;
     servers.start(1);
-    servers.ready(1).await;
+    servers.wait_until_ready(1).await;
     // The new replica can become ready before it receives the log entry that adds it to the
     // membership.
     let client = servers.client(&[1]);
-    let status = shows(&client, "the cluster has two key servers", |status| {
+    let status = wait_for_status(&client, "the cluster has two key servers", |status| {
         status.peers.len() == 2
     })
     .await;
@@ -200,35 +207,35 @@ async fn a_running_key_server_follows_its_configuration_and_survives_a_bad_one()
 
 #[tokio::test]
 async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
-    let servers = Processes::prepare_shared(1).all_ready().await;
+    let servers = Processes::prepare_shared(1).start_all().await;
     let client = servers.client(&[0]);
     client
         .put_group(&policy("voice", 7))
         .await
         .expect("accepted");
-    keyed(&client, "voice").await;
+    wait_for_keys(&client, "voice").await;
     let metrics = servers.get(0, "/metrics");
     for purpose in ["cooperative", "admin"] {
         for date in ["expiry", "renewal"] {
-            let figure =
+            let metric =
                 format!("getvpn_certificate_{date}_timestamp_seconds{{use=\"{purpose}\"}}");
-            assert!(metrics.contains(&figure), "{metrics}");
+            assert!(metrics.contains(&metric), "{metrics}");
         }
     }
-    let old = servers.shown_certificate(0, false).await;
+    let old = servers.served_certificate(0, false).await;
 
     // The old credentials stay active while a file is invalid.
     let key = servers.home().join("tls/ks-0.key");
     std::fs::write(&key, "nothing").expect("written");
     servers
-        .logged(0, "the changed credentials are invalid")
+        .wait_for_log(0, "the changed credentials are invalid")
         .await;
-    assert_eq!(servers.shown_certificate(0, false).await, old);
+    assert_eq!(servers.served_certificate(0, false).await, old);
 
-    let new = servers.issue(0);
-    for consensus in [false, true] {
-        let deadline = runtime::clock::now() + PATIENCE;
-        while servers.shown_certificate(0, consensus).await != new {
+    let new = servers.reissue_certificate(0);
+    for use_raft_port in [false, true] {
+        let deadline = runtime::clock::now() + TEST_TIMEOUT;
+        while servers.served_certificate(0, use_raft_port).await != new {
             assert!(
                 runtime::clock::now() < deadline,
                 "the old certificate is still served"
@@ -245,13 +252,13 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     let next = path.with_extension("next");
     std::fs::write(&next, text).expect("written");
     std::fs::rename(&next, &path).expect("renamed");
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         let mut member = Member::new().await;
-        member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike(0));
-        let answered = |member: &Member| member.failure.is_some() || member.registrations == 1;
+        member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
+        let finished = |member: &Member| member.failure.is_some() || member.registrations == 1;
         member
-            .until("the registration succeeds or fails", answered)
+            .run_until("the registration succeeds or fails", finished)
             .await;
         if member.failure.is_some() {
             break;
@@ -261,8 +268,8 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &[0x0f; 32], 7, servers.ike(0));
+    member.register("m-1.member.getvpn", &[0x0f; 32], 7, servers.ike_address(0));
     member
-        .until("the new key works", |member| member.registrations == 1)
+        .run_until("the new key works", |member| member.registrations == 1)
         .await;
 }

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crds::admin::request::RekeyRequest;
 use crds::policy::{AntiReplay, Encapsulation, GdoiPolicy, GroupPolicy};
 use gdoi::initiator::{Config, Event, Initiator, Registration};
-use gdoi::push::receiver::{Received, Receiver};
+use gdoi::push::receiver::{PushOutcome, Receiver};
 use gikev2::Secret;
 use gikev2::wire::Identification;
 use nix::sys::signal::Signal;
@@ -14,8 +14,8 @@ use runtime::entropy;
 use test_support::gdoi::pki;
 use tokio::net::UdpSocket;
 
-use crate::support::cluster::PATIENCE;
-use crate::support::process::{Processes, keyed, policy};
+use crate::support::cluster::TEST_TIMEOUT;
+use crate::support::process::{Processes, policy, wait_for_keys};
 
 /// A simulated GDOI router on a real UDP socket.
 struct Router {
@@ -32,9 +32,9 @@ impl Router {
     }
 
     /// Receives the next datagram and its source address, or returns `None` at `deadline`.
-    async fn receive(&self, due: std::time::Instant) -> Option<(Vec<u8>, SocketAddr)> {
+    async fn receive(&self, deadline: std::time::Instant) -> Option<(Vec<u8>, SocketAddr)> {
         let mut buffer = vec![0; 65_535];
-        let received = tokio::time::timeout_at(due.into(), self.socket.recv_from(&mut buffer));
+        let received = tokio::time::timeout_at(deadline.into(), self.socket.recv_from(&mut buffer));
         let (length, remote) = received.await.ok()?.expect("received");
         buffer.truncate(length);
         Some((buffer, remote))
@@ -54,15 +54,15 @@ impl Router {
                 Some(Event::Registered(registration)) => return *registration,
                 Some(other) => panic!("{other:?}"),
                 None => {
-                    let (due, _) = initiator.poll_timeout().expect("it waits for an answer");
-                    let received = self.receive(due).await;
+                    let (deadline, _) = initiator.poll_timeout().expect("it waits for an answer");
+                    let received = self.receive(deadline).await;
                     let now = runtime::clock::now();
                     match received {
-                        Some((octets, remote)) => initiator.handle_datagram(
+                        Some((bytes, remote)) => initiator.handle_datagram(
                             now,
                             self.local,
                             remote,
-                            &octets,
+                            &bytes,
                             &mut entropy::fill,
                         ),
                         None => initiator.handle_timeout(now, &mut entropy::fill),
@@ -73,13 +73,13 @@ impl Router {
     }
 
     /// Receives and acknowledges the next rekey, and returns the SPIs of its TEKs.
-    async fn follow(&self, receiver: &mut Receiver) -> Vec<gikev2::wire::Spi> {
-        let deadline = runtime::clock::now() + PATIENCE;
+    async fn receive_rekey(&self, receiver: &mut Receiver) -> Vec<gikev2::wire::Spi> {
+        let deadline = runtime::clock::now() + TEST_TIMEOUT;
         loop {
-            let (octets, remote) = self.receive(deadline).await.expect("a rekey in time");
+            let (bytes, remote) = self.receive(deadline).await.expect("a rekey in time");
             let now = runtime::clock::now();
-            match receiver.handle(now, &octets).expect("a rekey") {
-                Received::Accepted(accepted) => {
+            match receiver.handle(now, &bytes).expect("a rekey") {
+                PushOutcome::Accepted(accepted) => {
                     let acknowledgement = accepted
                         .acknowledgement
                         .expect("the rekey requests an acknowledgement");
@@ -88,14 +88,14 @@ impl Router {
                     return accepted.keys.teks.iter().map(|key| key.spi).collect();
                 }
                 // The key server retransmitted a rekey before the acknowledgement arrived.
-                Received::Duplicate { .. } => {}
+                PushOutcome::Duplicate { .. } => {}
             }
         }
     }
 }
 
 /// Returns a group policy that allows GDOI members.
-fn open_policy() -> GroupPolicy {
+fn gdoi_policy() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.registration.gdoi = Some(GdoiPolicy::default());
     policy.prestaged_keys = 0;
@@ -106,13 +106,13 @@ fn open_policy() -> GroupPolicy {
 }
 
 #[tokio::test]
-async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
+async fn router_receives_keys_before_and_after_restart() {
     let mut servers = Processes::prepare(1);
     servers.start(0);
-    servers.ready(0).await;
+    servers.wait_until_ready(0).await;
     let client = servers.client(&[0]);
-    client.put_group(&open_policy()).await.expect("accepted");
-    let status = keyed(&client, "voice").await;
+    client.put_group(&gdoi_policy()).await.expect("accepted");
+    let status = wait_for_keys(&client, "voice").await;
 
     // Add the router's pre-shared key while the key server is running.
     let path = servers.home().join("psk.yaml");
@@ -125,7 +125,7 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
     .expect("written");
     let router = Router::new().await;
     let config = || Config::new(Secret::from_slice(&[14; 32]), Identification::group(7));
-    let registration = router.register(config(), servers.ike(0)).await;
+    let registration = router.register(config(), servers.ike_address(0)).await;
     let spis = registration.keys.teks.iter();
     let spis: Vec<String> = spis.map(|key| key.spi.to_string()).collect();
     assert_eq!(spis, [status.traffic_keys[0].spi.as_str()]);
@@ -137,12 +137,12 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
     let mut receiver = receiver.expect("a KEK");
     for restart in [false, true] {
         if restart {
-            assert!(servers.end(0, Signal::SIGTERM).success());
+            assert!(servers.stop(0, Signal::SIGTERM).success());
             servers.start(0);
-            servers.ready(0).await;
+            servers.wait_until_ready(0).await;
             // A cold start deletes the KEK, which makes a router register again.
-            assert_eq!(router.follow(&mut receiver).await, []);
-            let again = router.register(config(), servers.ike(0)).await;
+            assert_eq!(router.receive_rekey(&mut receiver).await, []);
+            let again = router.register(config(), servers.ike_address(0)).await;
             assert_ne!(again.keys.teks[0].spi, registration.keys.teks[0].spi);
             let renewed = Receiver::from_registration(runtime::clock::now(), &again);
             receiver = renewed.expect("a KEK it can use").expect("a KEK");
@@ -153,58 +153,61 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
             ..RekeyRequest::default()
         };
         client.rekey("voice", &request).await.expect("committed");
-        let spis = router.follow(&mut receiver).await;
+        let spis = router.receive_rekey(&mut receiver).await;
         assert_eq!(spis.len(), 1);
-        let held = keyed(&client, "voice").await.traffic_keys;
+        let held = wait_for_keys(&client, "voice").await.traffic_keys;
         assert!(held.iter().any(|key| key.spi == spis[0].to_string()));
-        let log = servers.logged(0, "rekey_delivered").await;
+        let log = servers.wait_for_log(0, "rekey_delivered").await;
         assert!(log.contains("silent=0"), "{log}");
     }
 }
 
 #[tokio::test]
-async fn a_router_registers_by_certificate_and_is_shown_as_one_that_speaks_gdoi() {
+async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     const NAME: &str = "ks-0.keyserver.getvpn";
     const CENTURY: u64 = 100 * 365 * 86_400;
     let mut servers = Processes::prepare(1);
-    let (authority, key) = (pki::Authority::new("ours"), pki::rsa_key());
-    let configuration = std::fs::read_to_string(servers.configuration(0)).expect("it is there");
+    let (ca, key) = (pki::TestCa::new("ours"), pki::rsa_key());
+    let configuration = std::fs::read_to_string(servers.config_path(0)).expect("it is there");
     let configuration = configuration.replace(
         "preSharedKeysFile: psk.yaml",
         "certificate: { chainFile: ike.crt, keyFile: ike.key, trustFile: ca.crt }",
     );
     for (path, text) in [
-        (servers.configuration(0), configuration),
+        (servers.config_path(0), configuration),
         (
             servers.home().join("ike.crt"),
-            authority.issue(NAME, &key, CENTURY).pem(),
+            ca.issue(NAME, &key, CENTURY).pem(),
         ),
         (servers.home().join("ike.key"), key.serialize_pem()),
-        (servers.home().join("ca.crt"), authority.0.pem()),
+        (servers.home().join("ca.crt"), ca.0.pem()),
     ] {
         std::fs::write(path, text).expect("written");
     }
     servers.start(0);
-    servers.ready(0).await;
+    servers.wait_until_ready(0).await;
     let client = servers.client(&[0]);
-    client.put_group(&open_policy()).await.expect("accepted");
-    keyed(&client, "voice").await;
+    client.put_group(&gdoi_policy()).await.expect("accepted");
+    wait_for_keys(&client, "voice").await;
 
-    let own = authority.credentials("r-1.example", CENTURY);
+    let own = ca.credentials("r-1.example", CENTURY);
     let mut config = Config::with_certificate(own, pki::NOW, Identification::group(7));
     config.key_server_identities = vec![Identification::fqdn(NAME)];
-    Router::new().await.register(config, servers.ike(0)).await;
+    Router::new()
+        .await
+        .register(config, servers.ike_address(0))
+        .await;
     let members = client.members("voice").await.expect("a list");
     assert_eq!(
         (members[0].identity.as_str(), members[0].gdoi),
         ("FQDN:r-1.example", true)
     );
-    let log = servers.logged(0, "member registered").await;
+    let log = servers.wait_for_log(0, "member registered").await;
     assert!(log.contains("GDOI"), "{log}");
-    let deadline = runtime::clock::now() + PATIENCE;
-    let figure = "getvpn_keyserver_gdoi_members{group=\"voice\"} 1\n";
-    while !servers.get(0, "/metrics").contains(figure) {
-        assert!(runtime::clock::now() < deadline, "no {figure}");
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
+    let metric = "getvpn_keyserver_gdoi_members{group=\"voice\"} 1\n";
+    while !servers.get(0, "/metrics").contains(metric) {
+        assert!(runtime::clock::now() < deadline, "no {metric}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }

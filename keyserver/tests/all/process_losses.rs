@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::cluster::{Authority, PATIENCE};
+use crate::support::assert_faster_than;
+use crate::support::cluster::{TEST_TIMEOUT, TestCa};
 use crate::support::member::Member;
-use crate::support::process::{Processes, keyed, policy};
-use crate::support::within;
+use crate::support::process::{Processes, policy, wait_for_keys};
 use crds::admin::client::{Client, ClientError};
 use crds::admin::request::SigningKeyRotationRequest;
 use crds::admin::status::{MemberRow, PeerStatus};
@@ -18,32 +18,37 @@ use gikev2::exchange::retransmit::RetransmissionPolicy;
 use nix::sys::signal::Signal;
 
 /// Number of members that register concurrently.
-const MEMBERS: u8 = 60;
+const MEMBER_COUNT: u8 = 60;
 /// Time within which all members must re-register: a quarter of the minimum traffic key lifetime.
-const TARGET: Duration = Duration::from_secs(30);
+const REREGISTRATION_DEADLINE: Duration = Duration::from_secs(30);
 /// Retransmission policy that members use on their first pass through the key server list.
-const MEMBER_PATIENCE: RetransmissionPolicy = RetransmissionPolicy {
-    initial: Duration::from_millis(250),
-    maximum: Duration::from_secs(4),
-    repetitions: 2,
+const MEMBER_RETRANSMISSION: RetransmissionPolicy = RetransmissionPolicy {
+    initial_timeout: Duration::from_millis(250),
+    max_timeout: Duration::from_secs(4),
+    max_retransmissions: 2,
 };
 
 /// Returns a policy that uses Ed25519, whose signing key is fast to generate.
-fn quick() -> GroupPolicy {
+fn ed25519_policy() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.rekey.signature = SignatureAlgorithm::Ed25519;
     policy
 }
 
 /// Waits until the reported status of the peer `name` satisfies `predicate`.
-async fn until(client: &Client, name: &str, what: &str, holds: impl Fn(&PeerStatus) -> bool) {
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn wait_for_peer(
+    client: &Client,
+    name: &str,
+    what: &str,
+    predicate: impl Fn(&PeerStatus) -> bool,
+) {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         if let Ok(status) = client.status().await
             && status
                 .peers
                 .iter()
-                .any(|peer| peer.name == name && holds(peer))
+                .any(|peer| peer.name == name && predicate(peer))
         {
             return;
         }
@@ -54,38 +59,38 @@ async fn until(client: &Client, name: &str, what: &str, holds: impl Fn(&PeerStat
 
 // GET VPN row 219
 #[tokio::test]
-async fn a_key_server_that_falls_silent_or_dies_is_marked_down_within_five_missed_retries() {
+async fn stopped_or_killed_key_server_is_marked_down_within_five_retries() {
     // Allow a 10 s interval, five retries of 2 s each, and a margin of 1 s.
-    let longest = Duration::from_secs(10 + 5 * 2 + 1);
-    let mut servers = Processes::prepare(3).all_ready().await;
+    let limit = Duration::from_secs(10 + 5 * 2 + 1);
+    let mut servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[0]);
-    let answers = |peer: &PeerStatus| peer.reachable == Some(true);
+    let is_up = |peer: &PeerStatus| peer.reachable == Some(true);
     let is_down = |peer: &PeerStatus| peer.reachable == Some(false);
-    until(&client, "ks-2", "answers", answers).await;
+    wait_for_peer(&client, "ks-2", "answers", is_up).await;
     // A process paused with SIGSTOP keeps its TCP connections open.
     servers.signal(2, Signal::SIGSTOP);
-    let began = runtime::clock::now();
-    until(&client, "ks-2", "is marked down", is_down).await;
-    let silent = runtime::clock::now().duration_since(began);
+    let started = runtime::clock::now();
+    wait_for_peer(&client, "ks-2", "is marked down", is_down).await;
+    let silent = runtime::clock::now().duration_since(started);
     servers.signal(2, Signal::SIGCONT);
-    until(&client, "ks-2", "is back", answers).await;
-    servers.end(2, Signal::SIGKILL);
-    let began = runtime::clock::now();
-    until(&client, "ks-2", "is marked down", is_down).await;
-    let dead = runtime::clock::now().duration_since(began);
+    wait_for_peer(&client, "ks-2", "is back", is_up).await;
+    servers.stop(2, Signal::SIGKILL);
+    let started = runtime::clock::now();
+    wait_for_peer(&client, "ks-2", "is marked down", is_down).await;
+    let dead = runtime::clock::now().duration_since(started);
     println!("marked down after {silent:?} of silence, {dead:?} after its death");
-    assert!(silent <= longest && dead <= longest, "{silent:?} {dead:?}");
-    until(&client, "ks-1", "stays reachable", answers).await;
+    assert!(silent <= limit && dead <= limit, "{silent:?} {dead:?}");
+    wait_for_peer(&client, "ks-1", "stays reachable", is_up).await;
 }
 
 // GET VPN row 68
 #[tokio::test]
-async fn a_frozen_primary_is_asked_before_another_one_is_elected() {
-    let servers = Processes::prepare(3).all_ready().await;
+async fn frozen_primary_is_probed_before_election() {
+    let servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[1, 2]);
-    until(&client, "ks-0", "leads", |peer| peer.primary).await;
+    wait_for_peer(&client, "ks-0", "leads", |peer| peer.primary).await;
     servers.signal(0, Signal::SIGSTOP);
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     while client.status().await.expect("status").primary.as_deref() != Some("ks-1") {
         assert!(
             runtime::clock::now() < deadline,
@@ -94,36 +99,41 @@ async fn a_frozen_primary_is_asked_before_another_one_is_elected() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Peers may report ks-1 as primary before ks-1 has confirmed its leadership.
-    servers.logged(1, "to=primary of term").await;
+    servers.wait_for_log(1, "to=primary of term").await;
     // The election winner may have transferred leadership since, so merge both logs. Lines start
     // with a timestamp, so sorting puts them in time order.
     let log = [servers.log(1), servers.log(2)].concat();
     let mut log: Vec<&str> = log.lines().collect();
     log.sort_unstable();
-    let place = |words: &str| {
+    let find_line = |needle: &str| {
         let mut lines = log.iter().enumerate();
-        let found = lines.find(|(_, line)| line.contains(words));
-        found.unwrap_or_else(|| panic!("no log line contains: {words}"))
+        let found = lines.find(|(_, line)| line.contains(needle));
+        found.unwrap_or_else(|| panic!("no log line contains: {needle}"))
     };
-    let (asked, question) = place("no heartbeat from the primary; probing it");
-    let (elected, election) = place("the primary is not responding; starting an election");
-    let (leads, _) = place("to=primary of term");
-    println!("{question}\n{election}");
-    assert!(asked < elected && elected < leads);
-    assert!(question.contains("peer=\"ks-0\""), "{question}");
+    let (probed, probe) = find_line("no heartbeat from the primary; probing it");
+    let (elected, election) = find_line("the primary is not responding; starting an election");
+    let (became_primary, _) = find_line("to=primary of term");
+    println!("{probe}\n{election}");
+    assert!(probed < elected && elected < became_primary);
+    assert!(probe.contains("peer=\"ks-0\""), "{probe}");
     assert!(election.contains("no_answer=\"ks-0\""), "{election}");
     servers.signal(0, Signal::SIGCONT);
 }
 
 /// Tries each key server in turn, starting at index `first`, until the member is registered.
-async fn join(member: &mut Member, number: u8, servers: &[std::net::SocketAddr], first: usize) {
+async fn register_with_failover(
+    member: &mut Member,
+    number: u8,
+    servers: &[std::net::SocketAddr],
+    first: usize,
+) {
     let before = member.registrations;
     let name = format!("m-{number}.member.getvpn");
     for attempt in 0.. {
         let server = servers[(first + attempt) % servers.len()];
         member.register(&name, &[0x0c; 32], 7, server);
-        let over = |member: &Member| member.registrations > before || member.failure.is_some();
-        member.until("an attempt is over", over).await;
+        let finished = |member: &Member| member.registrations > before || member.failure.is_some();
+        member.run_until("an attempt is over", finished).await;
         if member.registrations > before {
             return;
         }
@@ -132,11 +142,11 @@ async fn join(member: &mut Member, number: u8, servers: &[std::net::SocketAddr],
 
 /// Waits until all members are listed and satisfy `predicate`. The queried key server may briefly
 /// lag behind the key server that registered the last member.
-async fn listed(client: &Client, holds: impl Fn(&MemberRow) -> bool) {
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn wait_for_members(client: &Client, predicate: impl Fn(&MemberRow) -> bool) {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         let rows = client.members("voice").await.expect("members");
-        if rows.len() == usize::from(MEMBERS) && rows.iter().all(&holds) {
+        if rows.len() == usize::from(MEMBER_COUNT) && rows.iter().all(&predicate) {
             return;
         }
         let late = runtime::clock::now() > deadline;
@@ -147,9 +157,9 @@ async fn listed(client: &Client, holds: impl Fn(&MemberRow) -> bool) {
 
 // GET VPN row 77
 #[tokio::test]
-async fn with_a_voter_and_the_learner_of_four_lost_everybody_registers_again_in_time() {
+async fn all_members_reregister_in_time_after_losing_a_voter_and_the_learner() {
     let servers = Processes::prepare(4);
-    let keys: String = (1..=MEMBERS)
+    let keys: String = (1..=MEMBER_COUNT)
         .map(|number| {
             let key = "0c".repeat(32);
             format!(
@@ -158,13 +168,13 @@ async fn with_a_voter_and_the_learner_of_four_lost_everybody_registers_again_in_
         })
         .collect();
     std::fs::write(servers.home().join("psk.yaml"), keys).expect("written");
-    let mut servers = servers.all_ready().await;
+    let mut servers = servers.start_all().await;
     let client = servers.client(&[0]);
-    client.put_group(&quick()).await.expect("accepted");
-    keyed(&client, "voice").await;
+    client.put_group(&ed25519_policy()).await.expect("accepted");
+    wait_for_keys(&client, "voice").await;
     let voters = |peers: &[PeerStatus]| peers.iter().filter(|peer| peer.voter).count();
-    until(&client, "ks-0", "is primary", |peer| peer.primary).await;
-    let deadline = runtime::clock::now() + PATIENCE;
+    wait_for_peer(&client, "ks-0", "is primary", |peer| peer.primary).await;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     let status = loop {
         let status = client.status().await.expect("status");
         if voters(&status.peers) == 3 && status.peers.len() == 4 {
@@ -174,99 +184,105 @@ async fn with_a_voter_and_the_learner_of_four_lost_everybody_registers_again_in_
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     let lost = |voter: bool| {
-        let of = status
+        let position = status
             .peers
             .iter()
             .position(|peer| !peer.primary && peer.voter == voter);
-        of.expect("there is one")
+        position.expect("there is one")
     };
     let lost = [lost(true), lost(false)];
 
-    let addresses: Vec<_> = (0..4).map(|index| servers.ike(index)).collect();
+    let addresses: Vec<_> = (0..4).map(|index| servers.ike_address(index)).collect();
     let mut members = Vec::new();
-    for number in 1..=MEMBERS {
-        let mut member = Member::at(Ipv4Addr::new(127, 9, 0, number)).await;
-        member.patience = MEMBER_PATIENCE;
+    for number in 1..=MEMBER_COUNT {
+        let mut member = Member::bind(Ipv4Addr::new(127, 9, 0, number)).await;
+        member.retransmission = MEMBER_RETRANSMISSION;
         members.push(member);
     }
-    let storm = |members: &mut Vec<Member>| {
-        let joining: Vec<_> = (1..=MEMBERS)
+    let register_all = |members: &mut Vec<Member>| {
+        let joining: Vec<_> = (1..=MEMBER_COUNT)
             .zip(std::mem::take(members))
             .map(|(number, mut member)| {
                 let addresses = addresses.clone();
                 async move {
-                    join(&mut member, number, &addresses, usize::from(number) % 4).await;
+                    register_with_failover(
+                        &mut member,
+                        number,
+                        &addresses,
+                        usize::from(number) % 4,
+                    )
+                    .await;
                     member
                 }
             })
             .collect();
         join_all(joining)
     };
-    members = storm(&mut members).await;
-    listed(&client, |_| true).await;
+    members = register_all(&mut members).await;
+    wait_for_members(&client, |_| true).await;
 
     for index in lost {
-        servers.end(index, Signal::SIGKILL);
+        servers.stop(index, Signal::SIGKILL);
     }
-    println!("{MEMBERS} members come back without key servers {lost:?}");
+    println!("{MEMBER_COUNT} members come back without key servers {lost:?}");
     let mut times = 1;
-    within(TARGET, async || {
-        let began = runtime::clock::now();
-        members = storm(&mut members).await;
+    assert_faster_than(REREGISTRATION_DEADLINE, async || {
+        let started = runtime::clock::now();
+        members = register_all(&mut members).await;
         times += 1;
-        runtime::clock::now().duration_since(began)
+        runtime::clock::now().duration_since(started)
     })
     .await;
     assert!(members.iter().all(|member| member.registrations == times));
     let gone = lost.map(|index| format!("ks-{index}"));
-    listed(&client, |row| !gone.contains(&row.key_server)).await;
+    wait_for_members(&client, |row| !gone.contains(&row.key_server)).await;
 }
 
 // GET VPN row 203
 #[tokio::test]
-async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that_was_away_later() {
-    let mut servers = Processes::prepare(3).all_ready().await;
+async fn signing_key_rotation_rejects_untrusted_client_and_reaches_offline_peer() {
+    let mut servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[0, 1]);
-    client.put_group(&quick()).await.expect("accepted");
-    keyed(&client, "voice").await;
+    client.put_group(&ed25519_policy()).await.expect("accepted");
+    wait_for_keys(&client, "voice").await;
     let fingerprint = async |client: &Client| {
         let group = client.group("voice").await.ok()?;
         Some(group.signing_key?.fingerprint)
     };
-    let made = fingerprint(&client).await.expect("a key");
+    let original = fingerprint(&client).await.expect("a key");
     let request = SigningKeyRotationRequest::default();
 
     // Create a client that trusts the key servers' CA but has a certificate from another CA.
     let elsewhere = tempfile::tempdir().expect("temporary directory");
-    let mut files = Authority::new(elsewhere.path()).issue("stranger");
+    let mut files = TestCa::new(elsewhere.path()).issue("stranger");
     files.trust = servers.home().join("tls/ca.pem");
     let tls = runtime::tls::client(&files).expect("client credentials");
-    let addresses = vec![servers.admin(0).to_string()];
-    let stranger = Client::new(addresses, Arc::new(tls)).with_timeout(Duration::from_secs(5));
-    match stranger.rotate_signing_key("voice", &request).await {
+    let addresses = vec![servers.admin_address(0).to_string()];
+    let untrusted = Client::new(addresses, Arc::new(tls)).with_timeout(Duration::from_secs(5));
+    match untrusted.rotate_signing_key("voice", &request).await {
         Ok(_) => panic!("an untrusted client replaced the signing key"),
         // The TLS handshake fails, so the client gets no HTTP error response.
         Err(error) => assert!(!matches!(error, ClientError::Refused { .. }), "{error}"),
     }
-    assert_eq!(fingerprint(&client).await, Some(made.clone()));
+    assert_eq!(fingerprint(&client).await, Some(original.clone()));
 
-    until(&client, "ks-2", "answers", |peer| {
+    wait_for_peer(&client, "ks-2", "answers", |peer| {
         peer.reachable == Some(true)
     })
     .await;
-    servers.end(2, Signal::SIGKILL);
+    servers.stop(2, Signal::SIGKILL);
     client
         .rotate_signing_key("voice", &request)
         .await
         .expect("two key servers are a quorum");
-    until(&client, "ks-2", "is reported as away and behind", |peer| {
+    wait_for_peer(&client, "ks-2", "is reported as away and behind", |peer| {
         peer.reachable == Some(false) && peer.lag > Some(0)
     })
     .await;
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     let new = loop {
         match fingerprint(&client).await {
-            Some(new) if new != made => break new,
+            Some(new) if new != original => break new,
             _ => assert!(runtime::clock::now() < deadline, "no new key"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -275,7 +291,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     let late = servers.client(&[2]);
     while fingerprint(&late).await.as_ref() != Some(&new) {
         assert!(
-            runtime::clock::now() < deadline + PATIENCE,
+            runtime::clock::now() < deadline + TEST_TIMEOUT,
             "ks-2 did not receive the new signing key"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::cluster::PATIENCE;
-use crate::support::process::{Processes, keyed, policy, shows};
+use crate::support::cluster::TEST_TIMEOUT;
+use crate::support::process::{Processes, policy, wait_for_keys, wait_for_status};
 use crds::admin::path;
 use crds::admin::request::{RekeyRequest, SigningKeyRotationRequest};
 use crds::admin::status::GroupStatus;
@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Returns a policy that uses Ed25519, whose signing key is fast to generate.
-fn quick() -> GroupPolicy {
+fn ed25519_policy() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.rekey.signature = SignatureAlgorithm::Ed25519;
     policy
@@ -22,21 +22,21 @@ fn quick() -> GroupPolicy {
 
 /// Starts `count` key servers with the group `voice`, and returns them with the fingerprint of its
 /// signing key.
-async fn serving(count: usize) -> (Processes, String) {
+async fn start_with_group(count: usize) -> (Processes, String) {
     let mut servers = Processes::prepare(count);
     for index in 0..count {
         servers.start(index);
     }
     for index in 0..count {
-        servers.ready(index).await;
+        servers.wait_until_ready(index).await;
     }
     let client = servers.client(&[0]);
-    client.put_group(&quick()).await.expect("accepted");
-    let fingerprint = signing_key(&keyed(&client, "voice").await);
+    client.put_group(&ed25519_policy()).await.expect("accepted");
+    let fingerprint = signing_key_fingerprint(&wait_for_keys(&client, "voice").await);
     (servers, fingerprint)
 }
 
-fn signing_key(group: &GroupStatus) -> String {
+fn signing_key_fingerprint(group: &GroupStatus) -> String {
     group
         .signing_key
         .as_ref()
@@ -47,14 +47,14 @@ fn signing_key(group: &GroupStatus) -> String {
 
 /// Waits until all three key servers have the same signing key and no pending key, and returns its
 /// fingerprint. Replicas may lag briefly.
-async fn the_one_key(servers: &Processes) -> String {
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn wait_for_common_key(servers: &Processes) -> String {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         let mut keys = Vec::new();
         for index in 0..3 {
             let group = servers.client(&[index]).group("voice").await;
             let group = group.expect("it answers");
-            keys.push((signing_key(&group), group.next_signing_key));
+            keys.push((signing_key_fingerprint(&group), group.next_signing_key));
         }
         if keys.iter().all(|key| *key == keys[0] && key.1.is_none()) {
             return keys.remove(0).0;
@@ -64,7 +64,7 @@ async fn the_one_key(servers: &Processes) -> String {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn replace_directory(from: &Path, to: &Path) {
     std::fs::remove_dir_all(to).expect("removed");
     std::fs::create_dir(to).expect("made");
     for entry in std::fs::read_dir(from).expect("readable") {
@@ -75,29 +75,29 @@ fn copy(from: &Path, to: &Path) {
 
 // GET VPN row 70
 #[tokio::test]
-async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_name_it_with_both() {
-    let (mut elsewhere, theirs) = serving(1).await;
-    elsewhere.end(0, Signal::SIGTERM);
-    let (mut servers, ours) = serving(3).await;
+async fn peer_with_different_signing_key_is_rejected_with_both_fingerprints() {
+    let (mut other_cluster, theirs) = start_with_group(1).await;
+    other_cluster.stop(0, Signal::SIGTERM);
+    let (mut servers, ours) = start_with_group(3).await;
     assert_ne!(theirs, ours);
-    servers.end(2, Signal::SIGTERM);
-    copy(&elsewhere.data(0), &servers.data(2));
+    servers.stop(2, Signal::SIGTERM);
+    replace_directory(&other_cluster.data_directory(0), &servers.data_directory(2));
     servers.start(2);
     for index in [0, 1] {
         let client = servers.client(&[index]);
-        let words = format!("it signs rekeys of `voice` with {theirs}, this one with {ours}");
+        let expected = format!("it signs rekeys of `voice` with {theirs}, this one with {ours}");
         // The peer may send its first hello before it has loaded its signing keys, so poll.
-        let status = shows(&client, "the rejection names both signing keys", |status| {
-            let mut refused = status.refused_peers.iter();
-            refused.any(|refused| refused.reason.contains(&words))
+        let status = wait_for_status(&client, "the rejection names both signing keys", |status| {
+            let mut rejected = status.refused_peers.iter();
+            rejected.any(|rejected| rejected.reason.contains(&expected))
         })
         .await;
-        let [refused] = status.refused_peers.as_slice() else {
+        let [rejected] = status.refused_peers.as_slice() else {
             panic!("{:?}", status.refused_peers);
         };
-        assert_eq!(refused.name, "ks-2");
+        assert_eq!(rejected.name, "ks-2");
         servers
-            .logged(index, "rejected a key server of another incarnation")
+            .wait_for_log(index, "rejected a key server of another incarnation")
             .await;
     }
     // The cluster keeps working without the rejected key server.
@@ -107,7 +107,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
         .await
         .expect("two key servers are a quorum");
     let what = "ks-0 is primary and reports ks-2 as unreachable";
-    shows(&servers.client(&[0]), what, |status| {
+    wait_for_status(&servers.client(&[0]), what, |status| {
         let mut peers = status.peers.iter();
         let other = peers
             .find(|peer| peer.name == "ks-2")
@@ -116,13 +116,13 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
     })
     .await;
     let group = client.group("voice").await.expect("status");
-    assert_eq!(signing_key(&group), ours);
+    assert_eq!(signing_key_fingerprint(&group), ours);
 }
 
 // GET VPN row 202
 #[tokio::test]
-async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whole_key() {
-    let (mut servers, old) = serving(3).await;
+async fn interrupted_import_and_rotation_are_atomic() {
+    let (mut servers, old) = start_with_group(3).await;
     // Send only half of an import request's body.
     let mut stream = servers.connect_as_administrator(0).await;
     let body = "{\"label\":\"half\",\"encryptedPem\":\"-----BEGIN ENCRYPTED PRIVATE KEY-----\\nMII";
@@ -133,30 +133,30 @@ async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whol
     );
     stream.write_all(head.as_bytes()).await.expect("sent");
     stream.shutdown().await.expect("closed");
-    let mut answer = String::new();
+    let mut response = String::new();
     // The server may close the connection without a response.
-    let _ = stream.read_to_string(&mut answer).await;
-    assert!(!answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let _ = stream.read_to_string(&mut response).await;
+    assert!(!response.starts_with("HTTP/1.1 200"), "{response}");
 
     for round in 0..3 {
         let client = servers.client(&[0, 1, 2]);
-        let primary = servers.primary(&[0, 1, 2]).await;
+        let primary = servers.wait_for_primary(&[0, 1, 2]).await;
         let at_primary = servers.client(&[primary]);
         let request = SigningKeyRotationRequest::default();
         let rotation =
             tokio::spawn(async move { at_primary.rotate_signing_key("voice", &request).await });
         // Vary the delay to kill the primary before, during and after the commit.
         tokio::time::sleep(Duration::from_millis(round * 8)).await;
-        servers.end(primary, Signal::SIGKILL);
-        let told = rotation.await.expect("no panic");
-        println!("round {round}: the rotation returned {told:?}");
+        servers.stop(primary, Signal::SIGKILL);
+        let result = rotation.await.expect("no panic");
+        println!("round {round}: the rotation returned {result:?}");
         servers.start(primary);
-        servers.ready(primary).await;
+        servers.wait_until_ready(primary).await;
         // Wait for a confirmed primary. A new leader accepts no changes until it has applied its
         // predecessor's committed entries.
-        servers.primary(&[0, 1, 2]).await;
-        let key = the_one_key(&servers).await;
-        if let Ok(new) = told {
+        servers.wait_for_primary(&[0, 1, 2]).await;
+        let key = wait_for_common_key(&servers).await;
+        if let Ok(new) = result {
             assert_eq!(
                 key, new.fingerprint,
                 "an acknowledged rotation must survive"

@@ -1,7 +1,7 @@
 //! Tests of the admin API's audit log and read-only access.
 
 use crate::support::member::Member;
-use crate::support::process::{Processes, serve_voice};
+use crate::support::process::{Processes, start_with_voice_group};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{EvictRequest, RekeyRequest, SigningKeyExportRequest};
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 const MEMBER: &str = "FQDN:m-1.member.getvpn";
 
 /// Returns the last audit log line for a request whose path ends with `path`.
-fn line<'a>(log: &'a str, path: &str) -> &'a str {
+fn find_audit_line<'a>(log: &'a str, path: &str) -> &'a str {
     let request = format!("{path}\"");
     let mut lines = log.lines().rev();
     lines
@@ -19,22 +19,22 @@ fn line<'a>(log: &'a str, path: &str) -> &'a str {
         .unwrap_or_else(|| panic!("no audit log line for {path}:\n{log}"))
 }
 
-fn evict(member: &str) -> EvictRequest {
+fn evict_request(member: &str) -> EvictRequest {
     EvictRequest {
         member: member.to_owned(),
     }
 }
 
 #[tokio::test]
-async fn the_log_says_who_asked_for_what_and_what_became_of_it() {
+async fn audit_log_records_client_request_and_result() {
     let mut servers = Processes::prepare(1);
-    serve_voice(&mut servers).await;
+    start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike(0));
+    member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
     member
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
-    let ann = servers.client_of(&[0], "ann", "administrators");
+    let ann = servers.client_for_user(&[0], "ann", "administrators");
     ann.members("voice").await.expect("listed");
     let export = SigningKeyExportRequest {
         passphrase: "correct horse battery".to_owned(),
@@ -42,22 +42,26 @@ async fn the_log_says_who_asked_for_what_and_what_became_of_it() {
     ann.export_signing_key("voice", &export)
         .await
         .expect("exported");
-    ann.evict("voice", &evict("nobody\n2026 ERROR made up"))
+    ann.evict("voice", &evict_request("nobody\n2026 ERROR made up"))
         .await
         .expect_err("no such member");
-    let log = servers.logged(0, "made up").await;
-    let refused = line(&log, "/evict");
+    let log = servers.wait_for_log(0, "made up").await;
+    let rejected = find_audit_line(&log, "/evict");
     for part in [
         r#"object="nobody\n2026 ERROR made up""#,
         r#"result="MemberNotFound""#,
     ] {
-        assert!(refused.contains(part), "{refused}");
+        assert!(rejected.contains(part), "{rejected}");
     }
 
-    ann.evict("voice", &evict(MEMBER)).await.expect("evicted");
-    let log = servers.logged(0, &format!("object=\"{MEMBER}\"")).await;
+    ann.evict("voice", &evict_request(MEMBER))
+        .await
+        .expect("evicted");
+    let log = servers
+        .wait_for_log(0, &format!("object=\"{MEMBER}\""))
+        .await;
     for (path, object) in [("/signing-key/export", ""), ("/evict", MEMBER)] {
-        let line = line(&log, path);
+        let line = find_audit_line(&log, path);
         assert!(line.contains(object), "{line}");
         for part in [
             r#"subject="CN=ann,OU=administrators,O=getvpn""#,
@@ -85,11 +89,11 @@ async fn the_log_says_who_asked_for_what_and_what_became_of_it() {
 }
 
 #[tokio::test]
-async fn who_hangs_up_before_the_answer_is_in_the_log_all_the_same() {
+async fn request_is_audited_when_client_disconnects_early() {
     let mut servers = Processes::prepare(1);
     // The audit log must be written even when the log level is `error`.
-    servers.set_variable("GETVPN_LOG", "error");
-    serve_voice(&mut servers).await;
+    servers.set_env("GETVPN_LOG", "error");
+    start_with_voice_group(&mut servers).await;
     let mut stream = servers.connect_as_administrator(0).await;
     let path = "/v1/groups/voice/signing-key/rotate";
     let head = format!(
@@ -98,21 +102,24 @@ async fn who_hangs_up_before_the_answer_is_in_the_log_all_the_same() {
     stream.write_all(head.as_bytes()).await.expect("sent");
     // `100 Continue` shows that the handler is running. Key generation takes much longer than
     // detecting the disconnect that follows.
-    let mut go_on = [0; 25];
-    stream.read_exact(&mut go_on).await.expect("an answer");
-    assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
+    let mut interim_response = [0; 25];
+    stream
+        .read_exact(&mut interim_response)
+        .await
+        .expect("an answer");
+    assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"{}").await.expect("sent");
     stream.shutdown().await.expect("closed");
     drop(stream);
-    let log = servers.logged(0, path).await;
-    println!("{}", line(&log, path));
+    let log = servers.wait_for_log(0, path).await;
+    println!("{}", find_audit_line(&log, path));
 }
 
 #[tokio::test]
-async fn a_certificate_for_reading_changes_nothing_and_gets_no_key() {
+async fn read_only_client_cannot_make_changes_or_export_keys() {
     let mut servers = Processes::prepare(1);
-    let administrator = serve_voice(&mut servers).await;
-    let reader = servers.client_of(&[0], "reader of voice", "readers");
+    let administrator = start_with_voice_group(&mut servers).await;
+    let reader = servers.client_for_user(&[0], "reader of voice", "readers");
     assert!(reader.status().await.expect("readable").knows_readers);
     let before = reader.group("voice").await.expect("readable");
     reader.members("voice").await.expect("readable");
@@ -120,46 +127,49 @@ async fn a_certificate_for_reading_changes_nothing_and_gets_no_key() {
     let export = SigningKeyExportRequest {
         passphrase: "correct horse battery".to_owned(),
     };
-    let refusals = [
+    let results = [
         reader.put_group(&policy).await.map(drop),
         reader.delete_group("voice").await,
         reader
             .rekey("voice", &RekeyRequest::default())
             .await
             .map(drop),
-        reader.evict("voice", &evict(MEMBER)).await.map(drop),
+        reader
+            .evict("voice", &evict_request(MEMBER))
+            .await
+            .map(drop),
         reader.export_signing_key("voice", &export).await.map(drop),
         reader.step_down().await,
         reader.remove_peer("ks-0").await,
     ];
-    for refusal in refusals {
-        let Err(ClientError::Refused { status, body }) = refusal else {
-            panic!("{refusal:?}");
+    for result in results {
+        let Err(ClientError::Refused { status, body }) = result else {
+            panic!("{result:?}");
         };
         assert_eq!((status, body.code), (403, ErrorCode::Forbidden));
         assert!(body.message.contains("GROUP-admin"), "{}", body.message);
     }
     let after = administrator.group("voice").await.expect("it is there");
     assert_eq!(after.generation, before.generation);
-    let log = servers.logged(0, "/v1/peers/ks-0").await;
-    let told = log.matches("result=\"Forbidden\"").count();
-    assert_eq!(told, 7, "{log}");
+    let log = servers.wait_for_log(0, "/v1/peers/ks-0").await;
+    let forbidden_count = log.matches("result=\"Forbidden\"").count();
+    assert_eq!(forbidden_count, 7, "{log}");
 }
 
 #[tokio::test]
-async fn a_reader_whose_subject_is_in_the_order_of_openssl_is_no_administrator() {
+async fn reader_subject_in_openssl_order_is_read_only() {
     let mut servers = Processes::prepare(1);
-    serve_voice(&mut servers).await;
+    start_with_voice_group(&mut servers).await;
     let subject = [
         (DnType::CommonName, "audit"),
         (DnType::OrganizationalUnitName, "readers"),
         (DnType::OrganizationName, "getvpn"),
     ];
     let reader = servers.client_with_subject(&[0], subject);
-    let refusal = reader.delete_group("voice").await;
+    let result = reader.delete_group("voice").await;
     assert!(
-        matches!(refusal, Err(ClientError::Refused { status: 403, .. })),
-        "{refusal:?}"
+        matches!(result, Err(ClientError::Refused { status: 403, .. })),
+        "{result:?}"
     );
     reader.group("voice").await.expect("the group remains");
 }

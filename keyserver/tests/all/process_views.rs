@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::support::cluster::{Cluster, PATIENCE, PATIENT};
+use crate::support::cluster::{Cluster, RELAXED_TIMING, TEST_TIMEOUT};
 use crate::support::member::Member;
-use crate::support::process::{Processes, keyed, policy, remove};
+use crate::support::process::{Processes, policy, remove, wait_for_keys};
 use crds::admin::client::Client;
 use crds::admin::request::{RekeyRequest, SigningKeyExportRequest};
 use crds::admin::status::GroupStatus;
@@ -22,10 +22,10 @@ fn spis(status: &GroupStatus) -> Vec<String> {
 }
 
 /// Polls `check` until it returns a value.
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn poll_until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return found;
         }
         assert!(runtime::clock::now() < deadline, "timed out: {what}");
@@ -34,7 +34,7 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
 }
 
 /// Returns whether the queried key server reports the peer `name` as reachable.
-async fn reached(client: &Client, name: &str) -> Option<bool> {
+async fn peer_reachable(client: &Client, name: &str) -> Option<bool> {
     let status = client.status().await.ok()?;
     let peer = status.peers.into_iter().find(|peer| peer.name == name)?;
     peer.reachable
@@ -43,9 +43,9 @@ async fn reached(client: &Client, name: &str) -> Option<bool> {
 // GET VPN row 62
 #[tokio::test]
 async fn every_key_server_begins_as_a_replica_and_then_one_leads() {
-    let servers = Processes::prepare(3).all_ready().await;
+    let servers = Processes::prepare(3).start_all().await;
     for index in 0..3 {
-        let log = servers.logged(index, "from=joining to=replica").await;
+        let log = servers.wait_for_log(index, "from=joining to=replica").await;
         let roles: Vec<&str> = log
             .lines()
             .filter(|line| line.contains("raft::role"))
@@ -69,13 +69,13 @@ async fn the_highest_priority_leads_after_each_of_twenty_cold_starts() {
         let mut priorities = vec![95, 90, 85];
         priorities[top] = 100;
         let cluster = Cluster::start_with_priorities(3, priorities).await;
-        until("the highest priority leads", async || {
-            (cluster.primary().await == top).then_some(())
+        poll_until("the highest priority leads", async || {
+            (cluster.wait_for_primary().await == top).then_some(())
         })
         .await;
         for index in 0..3 {
             let node = cluster.node(index);
-            node.consensus.links.raft.shutdown().await.expect("stops");
+            node.consensus.handle.raft.shutdown().await.expect("stops");
         }
     }
 }
@@ -83,7 +83,7 @@ async fn the_highest_priority_leads_after_each_of_twenty_cold_starts() {
 // GET VPN row 54
 #[tokio::test(flavor = "multi_thread")]
 async fn of_equal_priorities_the_highest_address_leads_after_a_cold_start() {
-    let mut cluster = Cluster::prepare(3, PATIENT);
+    let mut cluster = Cluster::prepare(3, RELAXED_TIMING);
     cluster.priorities = vec![100; 3];
     // The first address would be the highest if the addresses were compared as strings.
     let addresses = [[10, 0, 0, 9], [10, 0, 0, 10], [10, 0, 0, 1]];
@@ -91,35 +91,35 @@ async fn of_equal_priorities_the_highest_address_leads_after_a_cold_start() {
     for index in 0..3 {
         cluster.restart(index).await;
     }
-    until("the highest address leads", async || {
-        (cluster.primary().await == 1).then_some(())
+    poll_until("the highest address leads", async || {
+        (cluster.wait_for_primary().await == 1).then_some(())
     })
     .await;
 }
 
 // GET VPN row 72
 #[tokio::test]
-async fn the_primary_shows_a_paused_key_server_as_gone_and_later_as_there() {
-    let servers = Processes::prepare(3).all_ready().await;
+async fn paused_peer_is_reported_unreachable_until_resumed() {
+    let servers = Processes::prepare(3).start_all().await;
     let primary = servers.client(&[0]);
-    until("ks-2 is reachable", async || {
-        (reached(&primary, "ks-2").await == Some(true)).then_some(())
+    poll_until("ks-2 is reachable", async || {
+        (peer_reachable(&primary, "ks-2").await == Some(true)).then_some(())
     })
     .await;
     servers.signal(2, Signal::SIGSTOP);
-    until("ks-2 is unreachable", async || {
-        (reached(&primary, "ks-2").await == Some(false)).then_some(())
+    poll_until("ks-2 is unreachable", async || {
+        (peer_reachable(&primary, "ks-2").await == Some(false)).then_some(())
     })
     .await;
     servers.signal(2, Signal::SIGCONT);
-    until("ks-2 is reachable again", async || {
-        (reached(&primary, "ks-2").await == Some(true)).then_some(())
+    poll_until("ks-2 is reachable again", async || {
+        (peer_reachable(&primary, "ks-2").await == Some(true)).then_some(())
     })
     .await;
 }
 
 /// Returns the counts of messages and bytes sent to and received from the peer `name`.
-async fn exchanged(client: &Client, name: &str) -> Option<[u64; 4]> {
+async fn peer_traffic(client: &Client, name: &str) -> Option<[u64; 4]> {
     let status = client.status().await.ok()?;
     let peer = status.peers.into_iter().find(|peer| peer.name == name)?;
     Some([
@@ -132,17 +132,17 @@ async fn exchanged(client: &Client, name: &str) -> Option<[u64; 4]> {
 
 #[tokio::test]
 async fn messages_to_and_from_each_key_server_are_counted() {
-    let servers = Processes::prepare(3).all_ready().await;
+    let servers = Processes::prepare(3).start_all().await;
     // Check both ends: the primary sends requests on its outgoing connections, and the replicas
     // respond on them.
     for (index, other) in [(0, "ks-1"), (0, "ks-2"), (1, "ks-0"), (2, "ks-0")] {
         let client = servers.client(&[index]);
-        let first = until("the peer is listed", async || {
-            exchanged(&client, other).await
+        let first = poll_until("the peer is listed", async || {
+            peer_traffic(&client, other).await
         })
         .await;
-        until("all four counters grow", async || {
-            let now = exchanged(&client, other).await?;
+        poll_until("all four counters grow", async || {
+            let now = peer_traffic(&client, other).await?;
             let grown = now.iter().zip(&first).all(|(now, first)| now > first);
             grown.then_some(())
         })
@@ -152,7 +152,7 @@ async fn messages_to_and_from_each_key_server_are_counted() {
         "getvpn_keyserver_peer_messages_total{peer=\"ks-2\",direction=\"sent\"} ",
         "getvpn_keyserver_peer_octets_total{peer=\"ks-2\",direction=\"received\"} ",
     ];
-    until("the peer metrics are exported", async || {
+    poll_until("the peer metrics are exported", async || {
         let text = servers.get(0, "/metrics");
         let all = published.iter().all(|line| text.contains(line));
         all.then_some(())
@@ -162,30 +162,30 @@ async fn messages_to_and_from_each_key_server_are_counted() {
 
 // GET VPN row 50
 #[tokio::test]
-async fn a_key_server_that_is_removed_takes_no_keys_along_and_makes_no_rekey() {
-    let servers = Processes::prepare(3).all_ready().await;
+async fn removing_a_key_server_keeps_keys_and_causes_no_rekey() {
+    let servers = Processes::prepare(3).start_all().await;
     let client = servers.client(&[0, 1]);
     client
         .put_group(&policy("voice", 7))
         .await
         .expect("accepted");
-    let before = keyed(&client, "voice").await;
+    let before = wait_for_keys(&client, "voice").await;
     // The keys may reach the replica that the member registers with slightly later.
-    keyed(&servers.client(&[1]), "voice").await;
+    wait_for_keys(&servers.client(&[1]), "voice").await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &KEY, 7, servers.ike(1));
+    member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(1));
     member
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     remove(&client, "ks-2").await;
-    let names = until("the group shrinks", async || {
+    let names = poll_until("the group shrinks", async || {
         let status = client.status().await.ok()?;
         let names: Vec<String> = status.peers.into_iter().map(|peer| peer.name).collect();
         (names.len() == 2).then_some(names)
     })
     .await;
     assert_eq!(names, ["ks-0", "ks-1"]);
-    let after = keyed(&client, "voice").await;
+    let after = wait_for_keys(&client, "voice").await;
     assert_eq!(spis(&after), spis(&before));
     assert_eq!(after.generation, before.generation, "no rekey was made");
     assert_eq!(after.rekeys, before.rekeys);
@@ -194,44 +194,44 @@ async fn a_key_server_that_is_removed_takes_no_keys_along_and_makes_no_rekey() {
         .await
         .expect("committed");
     member
-        .until("it has the rekey", |member| member.rekeys.len() == 1)
+        .run_until("it has the rekey", |member| member.rekeys.len() == 1)
         .await;
     assert_eq!(member.registrations, 1);
 }
 
 // GET VPN row 47
 #[tokio::test]
-async fn both_duties_of_a_key_server_are_counted_and_timed() {
-    let servers = Processes::prepare(1).all_ready().await;
+async fn registrations_and_rekeys_are_counted_and_timed() {
+    let servers = Processes::prepare(1).start_all().await;
     let client = servers.client(&[0]);
     // Without retransmissions, a member counts as silent if it has not acknowledged a rekey within
     // ten seconds.
-    let mut impatient = policy("voice", 7);
-    impatient.rekey.retransmit_attempts = 0;
-    client.put_group(&impatient).await.expect("accepted");
-    keyed(&client, "voice").await;
+    let mut no_retransmit = policy("voice", 7);
+    no_retransmit.rekey.retransmit_attempts = 0;
+    client.put_group(&no_retransmit).await.expect("accepted");
+    wait_for_keys(&client, "voice").await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &KEY, 7, servers.ike(0));
+    member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(0));
     member
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     client
         .rekey("voice", &RekeyRequest::default())
         .await
         .expect("committed");
     member
-        .until("it has the rekey", |member| member.rekeys.len() == 1)
+        .run_until("it has the rekey", |member| member.rekeys.len() == 1)
         .await;
-    let mut refused = Member::new().await;
-    refused.register("m-2.member.getvpn", &KEY, 8, servers.ike(0));
-    refused
-        .until("it is refused", |member| member.failure.is_some())
+    let mut rejected = Member::new().await;
+    rejected.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
+    rejected
+        .run_until("it is refused", |member| member.failure.is_some())
         .await;
     // This member registers and then disappears before the next rekey.
     let mut silent = Member::new().await;
-    silent.register("m-3.member.getvpn", &KEY, 7, servers.ike(0));
+    silent.register("m-3.member.getvpn", &KEY, 7, servers.ike_address(0));
     silent
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     drop(silent);
     client
@@ -239,7 +239,7 @@ async fn both_duties_of_a_key_server_are_counted_and_timed() {
         .await
         .expect("committed");
     member
-        .until("it has the second rekey", |member| member.rekeys.len() == 2)
+        .run_until("it has the second rekey", |member| member.rekeys.len() == 2)
         .await;
     let lines = [
         // Registration metrics: successes, their duration, and rejections.
@@ -251,26 +251,26 @@ async fn both_duties_of_a_key_server_are_counted_and_timed() {
         "getvpn_rekey_total{result=\"silent_members\"} 1",
         "getvpn_rekey_acknowledgement_seconds_count 2",
     ];
-    let text = until("all metrics are exported", async || {
+    let text = poll_until("all metrics are exported", async || {
         let text = servers.get(0, "/metrics");
         let all = lines.iter().all(|line| text.contains(line));
         all.then_some(text)
     });
-    tokio::time::timeout(PATIENCE, text)
+    tokio::time::timeout(TEST_TIMEOUT, text)
         .await
         .unwrap_or_else(|_| panic!("{}", servers.get(0, "/metrics")));
 }
 
 // GET VPN row 201
 #[tokio::test]
-async fn the_private_signing_key_is_readable_nowhere_on_disk() {
-    let mut servers = Processes::prepare(1).all_ready().await;
+async fn private_signing_key_is_not_stored_in_plaintext() {
+    let mut servers = Processes::prepare(1).start_all().await;
     let client = servers.client(&[0]);
     client
         .put_group(&policy("voice", 7))
         .await
         .expect("accepted");
-    keyed(&client, "voice").await;
+    wait_for_keys(&client, "voice").await;
     let passphrase = "correct horse battery".to_owned();
     let export = SigningKeyExportRequest {
         passphrase: passphrase.clone(),
@@ -284,7 +284,7 @@ async fn the_private_signing_key_is_readable_nowhere_on_disk() {
     // Search for bytes from the middle of the key, past the DER prefix that all keys of this type
     // share.
     let part = &private[private.len() / 2..private.len() / 2 + 32];
-    servers.end(0, Signal::SIGTERM);
+    servers.stop(0, Signal::SIGTERM);
     let mut files = vec![servers.home().to_owned()];
     let mut read = 0;
     while let Some(path) = files.pop() {
@@ -293,15 +293,15 @@ async fn the_private_signing_key_is_readable_nowhere_on_disk() {
             files.extend(entries.map(|entry| entry.expect("an entry").path()));
             continue;
         }
-        let octets = std::fs::read(&path).expect("readable");
+        let bytes = std::fs::read(&path).expect("readable");
         read += 1;
         assert!(
-            !octets.windows(part.len()).any(|window| window == part),
+            !bytes.windows(part.len()).any(|window| window == part),
             "{} holds the key",
             path.display()
         );
-        let text = String::from_utf8_lossy(&octets).into_owned();
-        let hexadecimal: String = part.iter().map(|octet| format!("{octet:02x}")).collect();
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let hexadecimal: String = part.iter().map(|byte| format!("{byte:02x}")).collect();
         assert!(!text.contains(&hexadecimal), "{}", path.display());
     }
     assert!(read >= 4, "configuration, log, store and keys: {read}");

@@ -2,9 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::support::cluster::{PATIENCE, until};
+use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
-use crate::support::process::{Processes, keyed, policy, serve_voice};
+use crate::support::process::{Processes, policy, start_with_voice_group, wait_for_keys};
 use crds::admin::request::{DepartedRequest, RekeyRequest};
 use nix::sys::signal::Signal;
 
@@ -17,7 +17,7 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         servers.start(index);
     }
     for index in 0..3 {
-        servers.ready(index).await;
+        servers.wait_until_ready(index).await;
     }
     let client = servers.client(&[1, 2, 0]);
     client
@@ -25,20 +25,20 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .await
         .expect("accepted");
     for index in 0..3 {
-        keyed(&servers.client(&[index]), "voice").await;
+        wait_for_keys(&servers.client(&[index]), "voice").await;
     }
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &KEY, 7, servers.ike(2));
+    member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(2));
     member
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     assert_eq!(member.sender_ids.len(), 1);
     // A replica responds from its local state, which may briefly lag behind the key server that
     // registered the member.
-    let asked = runtime::clock::now();
+    let polling_since = runtime::clock::now();
     let rows = loop {
         let rows = client.members("voice").await.expect("members");
-        if !rows.is_empty() || runtime::clock::now().duration_since(asked) > PATIENCE {
+        if !rows.is_empty() || runtime::clock::now().duration_since(polling_since) > TEST_TIMEOUT {
             break rows;
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -52,9 +52,9 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .await
         .expect("committed");
     member
-        .until("it has the first rekey", |member| member.rekeys.len() == 1)
+        .run_until("it has the first rekey", |member| member.rekeys.len() == 1)
         .await;
-    servers.end(0, Signal::SIGKILL);
+    servers.stop(0, Signal::SIGKILL);
     let started = runtime::clock::now();
     while client
         .rekey("voice", &RekeyRequest::default())
@@ -62,11 +62,11 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .is_err()
     {
         let waited = runtime::clock::now().duration_since(started);
-        assert!(waited < PATIENCE, "no new primary");
+        assert!(waited < TEST_TIMEOUT, "no new primary");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     member
-        .until("it has the second rekey", |member| member.rekeys.len() == 2)
+        .run_until("it has the second rekey", |member| member.rekeys.len() == 2)
         .await;
     assert_eq!(
         member.registrations, 1,
@@ -74,12 +74,12 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
     );
 
     // ks-1 rejects registrations until it learns of the new primary.
-    servers.ready(1).await;
+    servers.wait_until_ready(1).await;
     // A restarted member must not get the same Sender-ID again.
     let mut again = Member::new().await;
-    again.register("m-1.member.getvpn", &KEY, 7, servers.ike(1));
+    again.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(1));
     again
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     assert_ne!(again.sender_ids, member.sender_ids);
 }
@@ -93,15 +93,15 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         .expect("loopback");
     let address = Ipv4Addr::LOCALHOST;
     let ports = [500, 848, 4500];
-    let mut servers = Processes::prepare_at_registered_ports(address);
-    let client = serve_voice(&mut servers).await;
+    let mut servers = Processes::prepare_on_standard_ports(address);
+    let client = start_with_voice_group(&mut servers).await;
     let mut members = Vec::new();
     for (number, port) in (1..).zip(ports) {
         let server = SocketAddr::from((address, port));
         let mut member = Member::new().await;
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, server);
         member
-            .until("it is registered", |member| member.registrations == 1)
+            .run_until("it is registered", |member| member.registrations == 1)
             .await;
         members.push((member, server));
     }
@@ -115,7 +115,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         .expect("committed");
     for (member, server) in &mut members {
         member
-            .until("it has the rekey", |member| member.rekeys.len() == 1)
+            .run_until("it has the rekey", |member| member.rekeys.len() == 1)
             .await;
         assert_eq!(
             member.rekeyed_from,
@@ -123,7 +123,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
             "the rekey must come from the address used for registration"
         );
     }
-    let asked = runtime::clock::now();
+    let started = runtime::clock::now();
     loop {
         let rows = client.members("voice").await.expect("members");
         assert_eq!(rows.len(), 3);
@@ -134,7 +134,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
             break;
         }
         assert!(
-            runtime::clock::now().duration_since(asked) < PATIENCE,
+            runtime::clock::now().duration_since(started) < TEST_TIMEOUT,
             "{rows:?}"
         );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -144,61 +144,63 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
     for (number, (member, server)) in (1..).zip(&mut members) {
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, *server);
         member
-            .until("it is registered again", |member| member.registrations == 2)
+            .run_until("it is registered again", |member| member.registrations == 2)
             .await;
         assert!(member.leave(7), "{server}");
-        member.until("it has left", |member| member.left).await;
+        member.run_until("it has left", |member| member.left).await;
     }
-    let asked = runtime::clock::now();
+    let started = runtime::clock::now();
     while !client.members("voice").await.expect("members").is_empty() {
-        assert!(runtime::clock::now().duration_since(asked) < PATIENCE);
+        assert!(runtime::clock::now().duration_since(started) < TEST_TIMEOUT);
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn a_member_that_ended_without_a_word_leaves_the_list_when_somebody_says_so() {
+async fn member_reported_as_departed_is_removed() {
     let mut servers = Processes::prepare(1);
-    let client = serve_voice(&mut servers).await;
+    let client = start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &KEY, 7, servers.ike(0));
+    member.register("m-1.member.getvpn", &KEY, 7, servers.ike_address(0));
     member
-        .until("it is registered", |member| member.registrations == 1)
+        .run_until("it is registered", |member| member.registrations == 1)
         .await;
     drop(member);
     let rows = client.members("voice").await.expect("members");
     assert_eq!(rows.len(), 1);
-    let gone = |registration_id: &str| DepartedRequest {
+    let departed_request = |registration_id: &str| DepartedRequest {
         registration_ids: vec![registration_id.to_owned()],
     };
-    for nobody in ["ffffffffffffffff", "m-1.member.getvpn"] {
-        let answer = client.departed("voice", &gone(nobody)).await;
-        answer.expect("unknown IDs are ignored");
+    for unknown_id in ["ffffffffffffffff", "m-1.member.getvpn"] {
+        let result = client
+            .report_departed("voice", &departed_request(unknown_id))
+            .await;
+        result.expect("unknown IDs are ignored");
     }
     assert_eq!(client.members("voice").await.expect("members"), rows);
-    let request = gone(&rows[0].registration_id);
-    let answer = client.departed("voice", &request).await;
-    answer.expect("committed");
+    let request = departed_request(&rows[0].registration_id);
+    let result = client.report_departed("voice", &request).await;
+    result.expect("committed");
     assert!(client.members("voice").await.expect("members").is_empty());
 }
 
 // GET VPN row 21
 #[tokio::test]
-async fn a_wrong_key_and_an_unknown_group_are_refused_and_counted() {
+async fn wrong_key_and_unknown_group_are_rejected_and_counted() {
     let mut servers = Processes::prepare(1);
-    let client = serve_voice(&mut servers).await;
+    let client = start_with_voice_group(&mut servers).await;
     let mut member = Member::new().await;
-    member.register("m-1.member.getvpn", &[1; 32], 7, servers.ike(0));
+    member.register("m-1.member.getvpn", &[1; 32], 7, servers.ike_address(0));
     member
-        .until("it is refused", |member| member.failure.is_some())
+        .run_until("it is refused", |member| member.failure.is_some())
         .await;
-    member.register("m-2.member.getvpn", &KEY, 8, servers.ike(0));
+    member.register("m-2.member.getvpn", &KEY, 8, servers.ike_address(0));
     member
-        .until("it is refused", |member| member.failure.is_some())
+        .run_until("it is refused", |member| member.failure.is_some())
         .await;
     assert_eq!(member.registrations, 0);
     // The key server responds before it updates the metrics, so poll.
-    until("both are counted", || {
+    wait_until("both are counted", || {
         let metrics = servers.get(0, "/metrics");
         let counted = |reason: &str| {
             let line = format!("getvpn_registration_rejected_total{{reason=\"{reason}\"}} 1");

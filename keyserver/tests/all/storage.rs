@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Journal, entry, filled, log_id, open};
+use crate::support::{Journal, entry, log_id, open, populated_store};
 use keyserver::raft::state_machine::StateMachine;
-use keyserver::raft_types::{Incarnation, SnapshotMeta, SnapshotOctets, Types, Vote};
+use keyserver::raft_types::{Incarnation, SnapshotBytes, SnapshotMeta, Types, Vote};
 use keyserver::storage::{SealingKey, StorageError, Store};
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -26,15 +26,15 @@ impl StoreBuilder<Types, Store, StateMachine<Journal>, tempfile::TempDir> for Bu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_passes_the_consensus_library_s_conformance_suite() {
+async fn passes_openraft_conformance_suite() {
     Suite::test_all(Builder).await.expect("conformance suite");
 }
 
-fn file(directory: &Path) -> PathBuf {
+fn store_path(directory: &Path) -> PathBuf {
     directory.join("keyserver.redb")
 }
 
-fn refused(result: Result<Store, StorageError>) -> StorageError {
+fn unwrap_error(result: Result<Store, StorageError>) -> StorageError {
     match result {
         Ok(_) => panic!("the store opened"),
         Err(error) => error,
@@ -42,10 +42,13 @@ fn refused(result: Result<Store, StorageError>) -> StorageError {
 }
 
 #[tokio::test]
-async fn a_restart_finds_exactly_what_was_acknowledged() {
+async fn reopening_recovers_all_acknowledged_writes() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let store = filled(directory.path()).await;
-    store.adopt(Incarnation([5; 16])).await.expect("adopted");
+    let store = populated_store(directory.path()).await;
+    store
+        .set_incarnation(Incarnation([5; 16]))
+        .await
+        .expect("adopted");
     let identity = store.identity();
     drop(store);
 
@@ -77,16 +80,16 @@ async fn a_restart_finds_exactly_what_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn an_older_snapshot_does_not_take_the_place_of_a_newer_one() {
+async fn older_snapshot_does_not_replace_newer_snapshot() {
     let directory = tempfile::tempdir().expect("temporary directory");
     // The populated store has a snapshot at index 5.
-    let store = filled(directory.path()).await;
+    let store = populated_store(directory.path()).await;
     for index in [9, 7] {
         let meta = SnapshotMeta {
             last_log_id: Some(log_id(3, index)),
             ..SnapshotMeta::default()
         };
-        let data = SnapshotOctets::new(b"another state".to_vec());
+        let data = SnapshotBytes::new(b"another state".to_vec());
         store.save_snapshot(&meta, data).await.expect("no error");
         let (stored, _) = store
             .snapshot()
@@ -99,18 +102,18 @@ async fn an_older_snapshot_does_not_take_the_place_of_a_newer_one() {
 #[tokio::test]
 async fn no_stored_secret_can_be_found_in_the_file() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    drop(filled(directory.path()).await);
-    let octets = fs::read(file(directory.path())).expect("readable");
+    drop(populated_store(directory.path()).await);
+    let bytes = fs::read(store_path(directory.path())).expect("readable");
     for secret in [&b"command 7"[..], b"the state"] {
-        assert!(!octets.windows(secret.len()).any(|window| window == secret));
+        assert!(!bytes.windows(secret.len()).any(|window| window == secret));
     }
 }
 
 #[tokio::test]
-async fn the_wrong_sealing_key_is_told_apart_from_damage() {
+async fn wrong_sealing_key_is_distinguished_from_corruption() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    drop(filled(directory.path()).await);
-    let error = refused(Store::open(directory.path(), SealingKey::new([1; 32])));
+    drop(populated_store(directory.path()).await);
+    let error = unwrap_error(Store::open(directory.path(), SealingKey::new([1; 32])));
     assert!(
         matches!(error, StorageError::WrongSealingKey { .. }),
         "{error}"
@@ -120,26 +123,29 @@ async fn the_wrong_sealing_key_is_told_apart_from_damage() {
 }
 
 #[tokio::test]
-async fn a_foreign_file_is_refused_and_left_as_it_was() {
+async fn unrecognized_file_is_rejected_and_left_unchanged() {
     let directory = tempfile::tempdir().expect("temporary directory");
     for foreign in [
         b"SQLite format 3\0 and so on".repeat(400),
         Vec::new(),
         vec![0; 8192],
     ] {
-        fs::write(file(directory.path()), &foreign).expect("written");
-        let error = refused(open(directory.path()));
+        fs::write(store_path(directory.path()), &foreign).expect("written");
+        let error = unwrap_error(open(directory.path()));
         assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
-        assert_eq!(error.exit_code(), runtime::exit::FOREIGN);
-        assert_eq!(fs::read(file(directory.path())).expect("readable"), foreign);
+        assert_eq!(error.exit_code(), runtime::exit::FOREIGN_DATA);
+        assert_eq!(
+            fs::read(store_path(directory.path())).expect("readable"),
+            foreign
+        );
     }
 }
 
 #[tokio::test]
-async fn another_program_s_database_is_refused() {
+async fn rejects_database_of_another_application() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let table: redb::TableDefinition<'_, &str, u64> = redb::TableDefinition::new("prices");
-    let database = redb::Database::create(file(directory.path())).expect("created");
+    let database = redb::Database::create(store_path(directory.path())).expect("created");
     let transaction = database.begin_write().expect("begun");
     transaction
         .open_table(table)
@@ -148,15 +154,15 @@ async fn another_program_s_database_is_refused() {
         .expect("inserted");
     transaction.commit().expect("committed");
     drop(database);
-    let error = refused(open(directory.path()));
+    let error = unwrap_error(open(directory.path()));
     assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_second_process_on_the_directory_is_refused() {
+async fn rejects_locked_data_directory() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let store = filled(directory.path()).await;
-    let error = refused(open(directory.path()));
+    let store = populated_store(directory.path()).await;
+    let error = unwrap_error(open(directory.path()));
     assert!(matches!(error, StorageError::Locked { .. }), "{error}");
     assert!(error.to_string().contains(&std::process::id().to_string()));
     drop(store);
@@ -171,13 +177,19 @@ async fn an_unfinished_creation_does_not_block_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_store_belongs_to_one_incarnation_for_ever() {
+async fn incarnation_cannot_be_changed() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let store = filled(directory.path()).await;
-    store.adopt(Incarnation([5; 16])).await.expect("the first");
-    store.adopt(Incarnation([5; 16])).await.expect("the same");
+    let store = populated_store(directory.path()).await;
+    store
+        .set_incarnation(Incarnation([5; 16]))
+        .await
+        .expect("the first");
+    store
+        .set_incarnation(Incarnation([5; 16]))
+        .await
+        .expect("the same");
     let error = store
-        .adopt(Incarnation([6; 16]))
+        .set_incarnation(Incarnation([6; 16]))
         .await
         .expect_err("another");
     assert!(
@@ -189,7 +201,7 @@ async fn a_store_belongs_to_one_incarnation_for_ever() {
 #[tokio::test]
 async fn appends_that_were_truncated_do_not_come_back() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let mut store = filled(directory.path()).await;
+    let mut store = populated_store(directory.path()).await;
     store
         .truncate_after(Some(log_id(3, 10)))
         .await

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::{filled, open};
+use crate::support::{open, populated_store};
 use keyserver::raft_types::Vote;
 use keyserver::storage::StorageError;
 use openraft::RaftLogReader;
@@ -10,38 +10,35 @@ use openraft::RaftLogReader;
 /// Flips bits throughout the file. Each damaged copy must either fail to open or, if the bit was in
 /// a free page, open with exactly the original contents.
 #[tokio::test]
-async fn a_flipped_bit_is_noticed_or_harmless() {
+async fn bit_flip_is_detected_or_harmless() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    drop(filled(directory.path()).await);
+    drop(populated_store(directory.path()).await);
     let file = directory.path().join("keyserver.redb");
     let good = fs::read(&file).expect("readable");
     // Silence panic output on this thread. redb panics on damaged pages, and the store catches
     // those panics.
-    let (others, quiet) = (std::panic::take_hook(), std::thread::current().id());
+    let (previous_hook, test_thread) = (std::panic::take_hook(), std::thread::current().id());
     std::panic::set_hook(Box::new(move |panic| {
-        if std::thread::current().id() != quiet {
-            others(panic);
+        if std::thread::current().id() != test_thread {
+            previous_hook(panic);
         }
     }));
-    let (mut noticed, mut harmless) = (0, 0);
-    let used = good
-        .iter()
-        .rposition(|octet| *octet != 0)
-        .expect("not empty");
-    let failed = |octet: usize, what: String| -> ! {
+    let (mut detected, mut harmless) = (0, 0);
+    let used = good.iter().rposition(|byte| *byte != 0).expect("not empty");
+    let fail = |byte: usize, what: String| -> ! {
         let _ = std::panic::take_hook();
-        panic!("byte {octet}: {what}")
+        panic!("byte {byte}: {what}")
     };
     for step in 0..1000 {
-        let octet = (step * 7919) % used;
+        let byte = (step * 7919) % used;
         let mut damaged = good.clone();
-        damaged[octet] ^= 1 << (step % 8);
+        damaged[byte] ^= 1 << (step % 8);
         fs::write(&file, &damaged).expect("written");
         match open(directory.path()) {
             Err(StorageError::Locked { .. } | StorageError::Environment { .. }) => {
-                failed(octet, "unexpected error kind".to_owned());
+                fail(byte, "unexpected error kind".to_owned());
             }
-            Err(_) => noticed += 1,
+            Err(_) => detected += 1,
             Ok(mut store) => {
                 let entries = store.try_get_log_entries(0..100).await.expect("entries");
                 let vote = store.read_vote().await.expect("vote");
@@ -50,13 +47,13 @@ async fn a_flipped_bit_is_noticed_or_harmless() {
                     || vote != Some(Vote::new_committed(3, 1))
                     || data.is_none_or(|data| data.as_slice() != b"the state")
                 {
-                    failed(octet, format!("{} entries, {vote:?}", entries.len()));
+                    fail(byte, format!("{} entries, {vote:?}", entries.len()));
                 }
                 harmless += 1;
             }
         }
     }
     let _ = std::panic::take_hook();
-    println!("noticed {noticed}, harmless {harmless}");
-    assert!(noticed > 100);
+    println!("noticed {detected}, harmless {harmless}");
+    assert!(detected > 100);
 }

@@ -9,7 +9,7 @@ use nix::sched::{CloneFlags, unshare};
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorageExt;
 
-fn mount_memory(directory: &Path, flags: MsFlags, size: &str) {
+fn mount_tmpfs(directory: &Path, flags: MsFlags, size: &str) {
     let options = format!("size={size}");
     mount(
         Some("memory"),
@@ -23,7 +23,7 @@ fn mount_memory(directory: &Path, flags: MsFlags, size: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
+fn store_reports_full_disk_without_losing_data() {
     unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace can be made; run this test as root");
     mount(
         None::<&str>,
@@ -34,7 +34,7 @@ fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
     )
     .expect("mounts stay in this namespace");
     let directory = tempfile::tempdir().expect("temporary directory");
-    mount_memory(directory.path(), MsFlags::empty(), "4m");
+    mount_tmpfs(directory.path(), MsFlags::empty(), "4m");
     let executor = tokio::runtime::Builder::new_current_thread()
         .build()
         .expect("runtime");
@@ -50,7 +50,7 @@ fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
             acknowledged += 1;
             assert!(acknowledged < 1000, "4 MiB cannot hold this");
         }
-        let failure = store.failure().borrow().clone();
+        let failure = store.watch_failure().borrow().clone();
         assert!(
             matches!(failure, Some(StorageError::DiskFull { .. })),
             "{failure:?}"
@@ -62,7 +62,7 @@ fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
         drop(store);
         assert!(acknowledged > 5);
 
-        mount_memory(directory.path(), MsFlags::MS_REMOUNT, "64m");
+        mount_tmpfs(directory.path(), MsFlags::MS_REMOUNT, "64m");
         let mut store = open(directory.path()).expect("opens when there is room again");
         let entries = store
             .try_get_log_entries(0..acknowledged)

@@ -5,31 +5,30 @@ use std::time::Duration;
 
 use keyserver::raft::{Role, Timing};
 
-use crate::support::cluster::{Cluster, PATIENT, until};
+use crate::support::cluster::{Cluster, RELAXED_TIMING, wait_until};
 
 /// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
-const SHORT: Timing = Timing {
+const FAST_TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(150),
     election_minimum: Duration::from_millis(1000),
     election_maximum: Duration::from_millis(1500),
-    ..PATIENT
+    ..RELAXED_TIMING
 };
 
-async fn leads(cluster: &Cluster, index: usize) {
-    until("the highest priority leads", || {
+async fn wait_until_primary(cluster: &Cluster, index: usize) {
+    wait_until("the highest priority leads", || {
         let node = cluster.nodes[index].as_ref()?;
-        matches!(*node.consensus.links.role.borrow(), Role::Primary { .. }).then_some(())
+        matches!(*node.consensus.handle.role.borrow(), Role::Primary { .. }).then_some(())
     })
     .await;
 }
 
 // GET VPN row 63
 #[tokio::test(flavor = "multi_thread")]
-async fn when_all_start_together_with_their_volumes_the_highest_priority_leads_though_it_comes_last()
- {
-    let mut cluster = Cluster::start_with(3, SHORT).await;
+async fn highest_priority_leads_after_restart_even_if_it_starts_last() {
+    let mut cluster = Cluster::start_with_timing(3, FAST_TIMING).await;
     for _ in 0..4 {
-        leads(&cluster, 0).await;
+        wait_until_primary(&cluster, 0).await;
         for index in 0..3 {
             cluster.kill(index).await;
         }
@@ -37,20 +36,19 @@ async fn when_all_start_together_with_their_volumes_the_highest_priority_leads_t
             cluster.restart(index).await;
         }
     }
-    leads(&cluster, 0).await;
+    wait_until_primary(&cluster, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_each_loss_the_highest_priority_of_the_others_leads_and_the_lost_one_comes_back_as_a_replica()
- {
-    let mut cluster = Cluster::start_with(5, SHORT).await;
-    leads(&cluster, 0).await;
+async fn highest_remaining_priority_takes_over_and_is_not_preempted() {
+    let mut cluster = Cluster::start_with_timing(5, FAST_TIMING).await;
+    wait_until_primary(&cluster, 0).await;
     for (lost, next) in [(0, 1), (1, 0), (0, 1)] {
         cluster.kill(lost).await;
-        leads(&cluster, next).await;
+        wait_until_primary(&cluster, next).await;
         cluster.restart(lost).await;
-        until("the restarted key server is a replica", || {
-            let role = cluster.node(lost).consensus.links.role.borrow().clone();
+        wait_until("the restarted key server is a replica", || {
+            let role = cluster.node(lost).consensus.handle.role.borrow().clone();
             matches!(role, Role::Replica { primary: Some(primary) } if primary.name == format!("ks-{next}"))
                 .then_some(())
         })

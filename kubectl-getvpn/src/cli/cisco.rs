@@ -2,19 +2,23 @@
 
 /// A Cisco IOS command and its getvpn equivalent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Equivalent {
+pub struct CommandEquivalent {
     pub cisco: &'static str,
     /// The getvpn command, with example arguments.
-    pub here: &'static str,
+    pub getvpn: &'static str,
     pub note: &'static str,
 }
 
-const fn row(cisco: &'static str, here: &'static str, note: &'static str) -> Equivalent {
-    Equivalent { cisco, here, note }
+const fn row(cisco: &'static str, getvpn: &'static str, note: &'static str) -> CommandEquivalent {
+    CommandEquivalent {
+        cisco,
+        getvpn,
+        note,
+    }
 }
 
 /// Equivalents of the Cisco GET VPN commands, ordered by purpose.
-pub const EQUIVALENTS: &[Equivalent] = &[
+pub const EQUIVALENTS: &[CommandEquivalent] = &[
     row(
         "show crypto gdoi",
         "kubectl getvpn status wan",
@@ -138,13 +142,13 @@ mod tests {
 
     // GET VPN row 235
     #[test]
-    fn every_command_of_the_family_has_an_equivalent_that_this_program_takes() {
-        for Equivalent { cisco, here, .. } in EQUIVALENTS {
-            let words = here.split(' ').skip(1);
-            let parsed = Arguments::try_parse_from(words);
-            assert!(parsed.is_ok(), "{cisco}: `{here}`: {:?}", parsed.err());
+    fn every_cisco_command_has_an_equivalent_that_parses() {
+        for CommandEquivalent { cisco, getvpn, .. } in EQUIVALENTS {
+            let args = getvpn.split(' ').skip(1);
+            let parsed = Arguments::try_parse_from(args);
+            assert!(parsed.is_ok(), "{cisco}: `{getvpn}`: {:?}", parsed.err());
         }
-        for family in [
+        for cisco_command in [
             "show crypto gdoi",
             "show crypto gdoi ks",
             "show crypto gdoi ks policy",
@@ -166,8 +170,8 @@ mod tests {
             "debug crypto gdoi",
         ] {
             assert!(
-                EQUIVALENTS.iter().any(|known| known.cisco == family),
-                "{family}: no equivalent command"
+                EQUIVALENTS.iter().any(|known| known.cisco == cisco_command),
+                "{cisco_command}: no equivalent command"
             );
         }
     }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use operator_core::protection::GroupName;
 
-use crate::cluster::arguments::duration;
-use crate::cluster::gateway_config::DIRECTORY;
+use crate::cluster::arguments::parse_duration;
+use crate::cluster::gateway_config::CONFIG_DIRECTORY;
 use crate::cluster::protection::Placement;
 use crate::cluster::reference;
 
 /// Arguments shared by the list commands.
 #[derive(Args, Debug)]
-pub struct Listing {
+pub struct ListArgs {
     /// Group name; all groups by default
     #[arg(value_parser = reference::group)]
     pub group: Option<String>,
@@ -24,7 +24,7 @@ pub struct Listing {
 
 /// Arguments shared by `protect` and `unprotect`.
 #[derive(Args, Debug)]
-pub struct Targets {
+pub struct NamespaceArgs {
     /// Resource type; must be `namespace`
     #[arg(value_parser = ["namespace", "namespaces", "ns"], hide_possible_values = true)]
     pub kind: String,
@@ -32,15 +32,15 @@ pub struct Targets {
     #[arg(required = true, value_name = "NAMESPACE")]
     pub namespaces: Vec<String>,
     /// How long to wait for key servers and pods, such as 90s or 10m
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
 /// The arguments of `protect`.
 #[derive(Args, Debug)]
-pub struct Protect {
+pub struct ProtectArgs {
     #[command(flatten)]
-    pub targets: Targets,
+    pub targets: NamespaceArgs,
     /// Group to join, created if it does not exist; by default `cluster` in the operator's
     /// namespace
     #[arg(long, value_name = "NAMESPACE/NAME")]
@@ -63,10 +63,10 @@ pub enum ClusterCommand {
     /// Encrypt all traffic between the pods of the given namespaces. Workloads restart if they get
     /// sidecars
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
-    Protect(Protect),
+    Protect(ProtectArgs),
     /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
     #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
-    Unprotect(Targets),
+    Unprotect(NamespaceArgs),
     /// Show a group's migration progress: each part's wave, step and blockers; exit code 3 after a
     /// failure
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
@@ -102,7 +102,7 @@ pub enum ClusterCommand {
     )]
     Groups {
         #[command(flatten)]
-        listing: Listing,
+        listing: ListArgs,
         /// With `-o json` or `-o yaml`, print an array of groups with all fields, like the other
         /// lists
         #[arg(long)]
@@ -110,7 +110,7 @@ pub enum ClusterCommand {
     },
     /// List key servers with their roles, as `show crypto gdoi ks coop` does
     #[command(visible_aliases = ["ks", "coop"], alias = "keyserver")]
-    Keyservers(Listing),
+    Keyservers(ListArgs),
     /// List registered members, as `show crypto gdoi ks members` does
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
@@ -126,7 +126,7 @@ pub enum ClusterCommand {
     },
     /// List traffic SAs without key material, as `show crypto gdoi ks policy` does
     #[command(visible_alias = "tek")]
-    Sa(Listing),
+    Sa(ListArgs),
     /// Rekey a group now, as `crypto gdoi ks rekey` does; exit code 3 if no member acknowledges the
     /// rekey
     #[command(
@@ -245,7 +245,7 @@ pub enum ClusterCommand {
 
 impl ClusterCommand {
     /// Returns whether the command prints a list and therefore supports `-o name`.
-    pub const fn lists(&self) -> bool {
+    pub const fn is_list(&self) -> bool {
         matches!(
             self,
             Self::Groups { .. } | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)
@@ -323,7 +323,7 @@ pub enum MemberCommand {
         #[arg(value_parser = reference::group_member)]
         name: String,
         /// Directory for the member's key and certificates
-        #[arg(long, default_value = DIRECTORY)]
+        #[arg(long, default_value = CONFIG_DIRECTORY)]
         directory: PathBuf,
     },
 }

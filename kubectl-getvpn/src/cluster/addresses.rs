@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::is_finished;
 use operator_core::node_context::node_sources;
-use operator_core::services::{ALL_NETWORKS, Candidate, Place, candidates};
+use operator_core::services::{ALL_NETWORKS, PodLocation, ServiceCandidate, candidates};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
@@ -26,19 +26,22 @@ pub fn full_name(object: &impl ResourceExt) -> String {
 
 /// Returns the pod with this primary address. Searches only the connection's namespace if the user
 /// may not list pods cluster-wide.
-pub async fn pod_at(connection: &Connection, address: IpAddr) -> Result<Option<Pod>, ClusterError> {
+pub async fn find_pod_by_ip(
+    connection: &Connection,
+    address: IpAddr,
+) -> Result<Option<Pod>, ClusterError> {
     let selector =
         ListParams::default().fields(&format!("status.podIP={address},spec.hostNetwork=false"));
     let pods = connection
         .list_visible::<Pod>(&selector, &format!("find the pod at {address}"))
         .await?;
-    Ok(pods.into_iter().find(|pod| !has_ended(pod)))
+    Ok(pods.into_iter().find(|pod| !is_finished(pod)))
 }
 
 /// Returns the name of the pod or node that owns `address`, if the user's permissions allow the
 /// lookup.
-async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
-    if let Some(pod) = pod_at(connection, address).await.ok()? {
+async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<String> {
+    if let Some(pod) = find_pod_by_ip(connection, address).await.ok()? {
         return Some(format!("pod {}", full_name(&pod)));
     }
     let nodes = Api::<Node>::all(connection.client.clone());
@@ -51,11 +54,11 @@ async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
 
 /// Replaces each backtick-quoted address in `message` with its pod name, if the user's permissions
 /// allow the lookup.
-pub async fn with_names(connection: &Connection, message: &str) -> String {
+pub async fn resolve_pod_names(connection: &Connection, message: &str) -> String {
     let mut parts = Vec::new();
     for part in message.split('`') {
         let pod = match part.parse() {
-            Ok(address) => pod_at(connection, address).await.ok().flatten(),
+            Ok(address) => find_pod_by_ip(connection, address).await.ok().flatten(),
             Err(_) => None,
         };
         parts.push(pod.map_or_else(|| part.to_owned(), |it| full_name(&it)));
@@ -65,8 +68,11 @@ pub async fn with_names(connection: &Connection, message: &str) -> String {
 
 /// Adds `sourceName` to each `lastOffenders` entry (a sender of dropped packets) in the given
 /// member states.
-pub async fn name_offenders(connection: &Connection, states: impl IntoIterator<Item = &mut Value>) {
-    fn list<'a>(
+pub async fn resolve_offender_names(
+    connection: &Connection,
+    states: impl IntoIterator<Item = &mut Value>,
+) {
+    fn array_items_mut<'a>(
         object: &'a mut Value,
         field: &str,
     ) -> impl Iterator<Item = &'a mut Value> + use<'a> {
@@ -76,35 +82,37 @@ pub async fn name_offenders(connection: &Connection, states: impl IntoIterator<I
             .into_iter()
             .flatten()
     }
-    let mut known: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
-    let groups = states.into_iter().flat_map(|it| list(it, "groups"));
-    for offender in groups.flat_map(|it| list(it, "lastOffenders")) {
+    let mut cache: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
+    let groups = states
+        .into_iter()
+        .flat_map(|it| array_items_mut(it, "groups"));
+    for offender in groups.flat_map(|it| array_items_mut(it, "lastOffenders")) {
         let Some(address) = offender["source"].as_str().and_then(|it| it.parse().ok()) else {
             continue;
         };
-        let name = match known.remove(&address) {
+        let name = match cache.remove(&address) {
             Some(name) => name,
-            None => owner(connection, address).await,
+            None => find_address_owner(connection, address).await,
         };
         offender["sourceName"] = json!(name);
-        known.insert(address, name);
+        cache.insert(address, name);
     }
 }
 
 /// Returns the Services that have a cluster IP, with their endpoints.
-pub async fn services(connection: &Connection) -> Result<Vec<Candidate>, ClusterError> {
-    let here = connection.here();
-    let services: Vec<Service> = here.list(None, "list Services").await?;
-    let slices: Vec<EndpointSlice> = here.list(None, "list EndpointSlices").await?;
+pub async fn list_services(connection: &Connection) -> Result<Vec<ServiceCandidate>, ClusterError> {
+    let namespaced = connection.with_current_namespace();
+    let services: Vec<Service> = namespaced.list(None, "list Services").await?;
+    let slices: Vec<EndpointSlice> = namespaced.list(None, "list EndpointSlices").await?;
     let (services, slices) = (Vec::from_iter(&services), Vec::from_iter(&slices));
     Ok(candidates(&services, &slices, &[], &[], &ALL_NETWORKS))
 }
 
 /// Returns the location (node) of a pod, which determines the Service endpoints that the pod uses.
-pub fn place(pod: &Pod) -> Place {
+pub fn pod_location(pod: &Pod) -> PodLocation {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
-    Place {
+    PodLocation {
         node: node.unwrap_or_default(),
-        ..Place::default()
+        ..PodLocation::default()
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::table::Output;
+use super::table::OutputFormat;
 
 /// kubectl-compatible flags that select the cluster and namespace.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -27,16 +27,16 @@ pub struct ClusterArguments {
     #[arg(long = "as-group", global = true, value_name = "GROUP")]
     pub user_groups: Vec<String>,
     /// Timeout for API server requests, such as 10s or 2m; 0 for no limit. The default is 30s
-    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub request_timeout: Option<Duration>,
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
-    pub output: Output,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 /// Parses a kubectl-style duration: plain seconds, or numbers with units such as `1m30s`. Zero
 /// means no limit.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
     // kube's parser panics on negative parts and on overflow.
     let in_range = text.len() <= 64

@@ -25,9 +25,9 @@ use super::error::ClusterError;
 use crate::private_file;
 
 /// Maximum time to wait for the operator to issue the certificate.
-const PATIENCE_SECONDS: u32 = 60;
+const ISSUANCE_TIMEOUT_SECONDS: u32 = 60;
 /// Header line of a PEM certificate.
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 
 /// Writes a GroupMember's certificate, private key and CA bundle to `directory`, and returns the
 /// operator's approval message.
@@ -42,25 +42,25 @@ pub async fn renew(
         member: format!("{}/{member}", connection.namespace),
         message,
     };
-    let key = key(&directory.join(KEY_FILE))?;
+    let key = load_or_generate_key(&directory.join(KEY_FILE))?;
     let identity = pod::identity(member, &connection.namespace);
-    let request = request(&key, identity).map_err(|error| failed(error.to_string()))?;
-    let status = ask(connection, member, request).await?;
-    let (certificate, message) = verdict(status.unwrap_or_default()).map_err(failed)?;
-    let (chain, trust) = parts(&certificate).ok_or_else(|| {
+    let request = build_csr(&key, identity).map_err(|error| failed(error.to_string()))?;
+    let status = submit_csr(connection, member, request).await?;
+    let (certificate, message) = issuance_result(status.unwrap_or_default()).map_err(failed)?;
+    let (chain, trust) = split_chain_and_ca(&certificate).ok_or_else(|| {
         failed(
             "the response must contain both a member certificate and a CA certificate".to_owned(),
         )
     })?;
     // A running member may reload these files at any time. Write the CA bundle first so that the
     // files are always usable together.
-    replace(&directory.join(GROUP_TRUST_FILE), trust)?;
-    replace(&directory.join(CHAIN_FILE), chain)?;
+    write_atomically(&directory.join(GROUP_TRUST_FILE), trust)?;
+    write_atomically(&directory.join(CHAIN_FILE), chain)?;
     Ok(message)
 }
 
 /// Loads the private key at `path`, or generates it if the file does not exist.
-fn key(path: &Path) -> Result<KeyPair, ClusterError> {
+fn load_or_generate_key(path: &Path) -> Result<KeyPair, ClusterError> {
     let failed = |action| ClusterError::file(action, path);
     let unusable = |error: rcgen::Error| failed("use")(std::io::Error::other(error));
     match text::read(path) {
@@ -77,14 +77,14 @@ fn key(path: &Path) -> Result<KeyPair, ClusterError> {
 }
 
 /// Builds a PEM-encoded PKCS#10 CSR with `identity` as its only subject alternative name.
-fn request(key: &KeyPair, identity: String) -> Result<String, rcgen::Error> {
+fn build_csr(key: &KeyPair, identity: String) -> Result<String, rcgen::Error> {
     let mut parameters = CertificateParams::new(vec![identity])?;
     parameters.distinguished_name = DistinguishedName::new();
     parameters.serialize_request(key)?.pem()
 }
 
 /// Creates a CertificateSigningRequest and waits for its final status. Returns `None` on timeout.
-async fn ask(
+async fn submit_csr(
     connection: &Connection,
     member: &str,
     request: String,
@@ -100,21 +100,21 @@ async fn ask(
         ..CertificateSigningRequest::default()
     };
     object.metadata.generate_name = Some(format!("getvpn-{member}-"));
-    let made = requests
+    let created = requests
         .create(&PostParams::default(), &object)
         .await
         .map_err(ClusterError::api("create a certificate request"))?;
-    let name = made.name_any();
+    let name = created.name_any();
     let failed = || ClusterError::api(format!("watch certificate request {name}"));
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
-        .timeout(PATIENCE_SECONDS);
-    let version = made.resource_version().unwrap_or_default();
+        .timeout(ISSUANCE_TIMEOUT_SECONDS);
+    let version = created.resource_version().unwrap_or_default();
     let events = requests.watch(&parameters, &version).await;
     let mut events = std::pin::pin!(events.map_err(failed())?);
     while let Some(event) = events.try_next().await.map_err(failed())? {
         if let WatchEvent::Added(request) | WatchEvent::Modified(request) = event
-            && request.status.as_ref().is_some_and(has_ended)
+            && request.status.as_ref().is_some_and(is_finished)
         {
             return Ok(request.status);
         }
@@ -122,28 +122,28 @@ async fn ask(
     Ok(None)
 }
 
-fn has_ended(status: &CertificateSigningRequestStatus) -> bool {
-    status.certificate.is_some() || refusal(status).is_some()
+fn is_finished(status: &CertificateSigningRequestStatus) -> bool {
+    status.certificate.is_some() || rejection_reason(status).is_some()
 }
 
 /// Returns the reason and message of the CSR's `Denied` or `Failed` condition, if any.
-fn refusal(status: &CertificateSigningRequestStatus) -> Option<String> {
+fn rejection_reason(status: &CertificateSigningRequestStatus) -> Option<String> {
     let mut conditions = status.conditions.iter().flatten();
-    let refusal =
+    let rejection =
         conditions.find(|condition| ["Denied", "Failed"].contains(&condition.type_.as_str()))?;
-    let words = [&refusal.reason, &refusal.message];
-    let words: Vec<&str> = words.into_iter().flatten().map(String::as_str).collect();
-    Some(words.join(": "))
+    let parts = [&rejection.reason, &rejection.message];
+    let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
+    Some(parts.join(": "))
 }
 
 /// Returns the issued certificates and the approval message, or the reason why issuance failed.
-fn verdict(status: CertificateSigningRequestStatus) -> Result<(String, String), String> {
-    if let Some(refusal) = refusal(&status) {
-        return Err(refusal);
+fn issuance_result(status: CertificateSigningRequestStatus) -> Result<(String, String), String> {
+    if let Some(rejection) = rejection_reason(&status) {
+        return Err(rejection);
     }
     let Some(certificate) = status.certificate else {
         return Err(format!(
-            "not issued within {PATIENCE_SECONDS} seconds; check that the operator is running and the group is ready"
+            "not issued within {ISSUANCE_TIMEOUT_SECONDS} seconds; check that the operator is running and the group is ready"
         ));
     };
     let mut conditions = status.conditions.into_iter().flatten();
@@ -155,14 +155,16 @@ fn verdict(status: CertificateSigningRequestStatus) -> Result<(String, String), 
 
 /// Splits a PEM bundle into the member's certificate chain and the key servers' CA certificate,
 /// which comes last.
-fn parts(certificates: &str) -> Option<(&str, &str)> {
-    let last = certificates.rfind(BEGIN)?;
+fn split_chain_and_ca(certificates: &str) -> Option<(&str, &str)> {
+    let last = certificates.rfind(PEM_CERTIFICATE_HEADER)?;
     let (chain, trust) = certificates.split_at_checked(last)?;
-    chain.contains(BEGIN).then_some((chain, trust))
+    chain
+        .contains(PEM_CERTIFICATE_HEADER)
+        .then_some((chain, trust))
 }
 
 /// Replaces a file atomically, because a running member may read it at any time.
-fn replace(path: &Path, text: &str) -> Result<(), ClusterError> {
+fn write_atomically(path: &Path, text: &str) -> Result<(), ClusterError> {
     let new = path.with_extension("new");
     fs::write(&new, text)
         .and_then(|()| fs::rename(&new, path))
@@ -191,43 +193,54 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_made_once_for_its_owner_alone() {
+    fn key_is_generated_once_with_mode_0600() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(KEY_FILE);
-        let made = key(&path).expect("key is generated").serialize_pem();
+        let generated = load_or_generate_key(&path)
+            .expect("key is generated")
+            .serialize_pem();
         let mode = fs::metadata(&path)
             .expect("key file exists")
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert_eq!(key(&path).expect("kept").serialize_pem(), made);
+        assert_eq!(
+            load_or_generate_key(&path).expect("kept").serialize_pem(),
+            generated
+        );
         fs::write(&path, "no key").expect("written");
-        let error = key(&path)
+        let error = load_or_generate_key(&path)
             .expect_err("an invalid key file is not replaced")
             .to_string();
         assert!(error.contains(KEY_FILE), "{error}");
     }
 
     #[test]
-    fn an_answer_is_a_certificate_with_an_authority_or_a_reason() {
+    fn finished_csr_yields_chain_and_ca_or_rejection_reason() {
         assert!(
-            !has_ended(&status("Approved", None)),
+            !is_finished(&status("Approved", None)),
             "approved but not yet issued"
         );
-        let (own, authority) = (format!("{BEGIN}\nown\n"), format!("{BEGIN}\nauthority\n"));
-        let both = format!("{own}{authority}");
-        let issued = status("Approved", Some(&both));
-        assert!(has_ended(&issued));
-        let (certificates, message) = verdict(issued).expect("issued");
+        let (leaf, ca) = (
+            format!("{PEM_CERTIFICATE_HEADER}\nown\n"),
+            format!("{PEM_CERTIFICATE_HEADER}\nauthority\n"),
+        );
+        let bundle = format!("{leaf}{ca}");
+        let issued = status("Approved", Some(&bundle));
+        assert!(is_finished(&issued));
+        let (certificates, message) = issuance_result(issued).expect("issued");
         assert_eq!(message, "in words");
         assert_eq!(
-            parts(&certificates),
-            Some((own.as_str(), authority.as_str()))
+            split_chain_and_ca(&certificates),
+            Some((leaf.as_str(), ca.as_str()))
         );
-        assert_eq!(parts(&own), None);
+        assert_eq!(split_chain_and_ca(&leaf), None);
         for kind in ["Denied", "Failed"] {
-            assert!(has_ended(&status(kind, None)));
-            assert_eq!(verdict(status(kind, None)), Err("Why: in words".to_owned()));
+            assert!(is_finished(&status(kind, None)));
+            assert_eq!(
+                issuance_result(status(kind, None)),
+                Err("Why: in words".to_owned())
+            );
         }
     }
 }

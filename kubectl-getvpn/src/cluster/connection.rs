@@ -8,19 +8,19 @@ use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
-use runtime::api_timeout::Patience;
+use runtime::api_timeout::TimeoutLayer;
 use serde::de::DeserializeOwned;
 
 use super::arguments::ClusterArguments;
 use super::error::{ClusterError, is_forbidden};
 
 /// A namespaced Kubernetes resource type.
-pub trait Kind:
+pub trait NamespacedResource:
     Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
 {
 }
 
-impl<K> Kind for K where
+impl<K> NamespacedResource for K where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
         + Clone
         + Debug
@@ -42,87 +42,87 @@ pub struct Connection {
 
 impl Connection {
     /// Creates a client, loading the kubeconfig the same way as kubectl.
-    pub async fn open(choice: &ClusterArguments) -> Result<Self, ClusterError> {
-        if choice.user.is_none() && !choice.user_groups.is_empty() {
+    pub async fn open(args: &ClusterArguments) -> Result<Self, ClusterError> {
+        if args.user.is_none() && !args.user_groups.is_empty() {
             let message = "--as-group needs --as to specify the user to impersonate";
             return Err(ClusterError::Usage(message.to_owned()));
         }
         let options = KubeConfigOptions {
-            context: choice.context.clone(),
+            context: args.context.clone(),
             ..KubeConfigOptions::default()
         };
-        let mut config = match kubeconfig(choice)? {
+        let mut config = match load_kubeconfig(args)? {
             Some(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options)
                 .await
-                .map_err(|error| no_cluster(&error))?,
+                .map_err(|error| no_cluster_error(&error))?,
             // Without a kubeconfig, fall back to the in-cluster service account.
             None => Config::incluster()
                 .map_err(|_| ClusterError::NoCluster("no kubeconfig file found".to_owned()))?,
         };
-        if choice.user.is_some() {
-            config.auth_info.impersonate.clone_from(&choice.user);
-            config.auth_info.impersonate_groups = Some(choice.user_groups.clone());
+        if args.user.is_some() {
+            config.auth_info.impersonate.clone_from(&args.user);
+            config.auth_info.impersonate_groups = Some(args.user_groups.clone());
         }
-        let namespace = choice
+        let namespace = args
             .namespace
             .clone()
             .unwrap_or_else(|| config.default_namespace.clone());
         let server = config.cluster_url.to_string();
-        let patience = choice.request_timeout.map(Patience).unwrap_or_default();
-        let builder = ClientBuilder::try_from(config).map_err(|error| no_cluster(&error))?;
-        let client = builder.with_layer(&patience).build();
+        let timeout = args.request_timeout.map(TimeoutLayer).unwrap_or_default();
+        let builder = ClientBuilder::try_from(config).map_err(|error| no_cluster_error(&error))?;
+        let client = builder.with_layer(&timeout).build();
         Ok(Self {
             client,
             server,
             namespace,
-            all_namespaces: choice.all_namespaces,
+            all_namespaces: args.all_namespaces,
         })
     }
 
     /// Returns an API handle for the connection's namespace.
-    pub fn named<K: Kind>(&self) -> Api<K> {
+    pub fn namespaced_api<K: NamespacedResource>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
     /// Returns an API handle for listing: cluster-wide with `--all-namespaces`, otherwise
     /// namespaced.
-    pub fn listed<K: Kind>(&self) -> Api<K> {
+    pub fn list_api<K: NamespacedResource>(&self) -> Api<K> {
         if self.all_namespaces {
             Api::all(self.client.clone())
         } else {
-            self.named()
+            self.namespaced_api()
         }
     }
 
     /// Lists objects through [`Self::list_api`] with an optional label selector. `operation`
     /// describes the request in error messages.
-    pub async fn list<K: Kind>(
+    pub async fn list<K: NamespacedResource>(
         &self,
         labels: Option<&str>,
-        doing: &str,
+        operation: &str,
     ) -> Result<Vec<K>, ClusterError> {
         let all = ListParams::default;
-        let which = labels.map_or_else(all, |labels| all().labels(labels));
-        let listed = self.listed().list(&which).await;
-        Ok(listed.map_err(ClusterError::api(doing))?.items)
+        let params = labels.map_or_else(all, |labels| all().labels(labels));
+        let listed = self.list_api().list(&params).await;
+        Ok(listed.map_err(ClusterError::api(operation))?.items)
     }
 
     /// Lists objects in all namespaces, falling back to the connection's namespace if that is
     /// forbidden.
-    pub async fn list_visible<K: Kind>(
+    pub async fn list_visible<K: NamespacedResource>(
         &self,
         parameters: &ListParams,
-        doing: &str,
+        operation: &str,
     ) -> Result<Vec<K>, ClusterError> {
-        let listed = match self.everywhere().listed().list(parameters).await {
-            Err(error) if is_forbidden(&error) => self.named().list(parameters).await,
+        let listed = match self.with_all_namespaces().list_api().list(parameters).await {
+            Err(error) if is_forbidden(&error) => self.namespaced_api().list(parameters).await,
             result => result,
         };
-        Ok(listed.map_err(ClusterError::api(doing))?.items)
+        Ok(listed.map_err(ClusterError::api(operation))?.items)
     }
 
     /// Returns a copy of this connection scoped to `namespace`.
-    pub fn within(&self, namespace: &str) -> Self {
+    pub fn with_namespace(&self, namespace: &str) -> Self {
         Self {
             namespace: namespace.to_owned(),
             all_namespaces: false,
@@ -131,12 +131,12 @@ impl Connection {
     }
 
     /// Returns a copy of this connection that ignores `--all-namespaces`.
-    pub fn here(&self) -> Self {
-        self.within(&self.namespace)
+    pub fn with_current_namespace(&self) -> Self {
+        self.with_namespace(&self.namespace)
     }
 
     /// Returns a copy of this connection that lists across all namespaces.
-    pub fn everywhere(&self) -> Self {
+    pub fn with_all_namespaces(&self) -> Self {
         Self {
             all_namespaces: true,
             ..self.clone()
@@ -144,22 +144,22 @@ impl Connection {
     }
 }
 
-fn no_cluster(error: &dyn std::error::Error) -> ClusterError {
-    ClusterError::NoCluster(runtime::causes(error))
+fn no_cluster_error(error: &dyn std::error::Error) -> ClusterError {
+    ClusterError::NoCluster(runtime::error_chain(error))
 }
 
 /// Loads the kubeconfig selected by `args`, or returns `None` if there is none. As in kubectl,
 /// files listed in `KUBECONFIG` may be missing, but a `--kubeconfig` file must exist.
-fn kubeconfig(choice: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
-    if let Some(path) = &choice.kubeconfig {
+fn load_kubeconfig(args: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
+    if let Some(path) = &args.kubeconfig {
         let read = Kubeconfig::read_from(path);
-        return read.map(Some).map_err(|error| no_cluster(&error));
+        return read.map(Some).map_err(|error| no_cluster_error(&error));
     }
-    let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    let read = if listed.is_empty() {
+    let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
+    let read = if paths.is_empty() {
         Kubeconfig::read().map(Some)
     } else {
-        merged(&listed)
+        merge_kubeconfigs(&paths)
     };
     match read {
         Err(KubeconfigError::ReadConfig(error, _))
@@ -168,27 +168,27 @@ fn kubeconfig(choice: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterEr
             Ok(None)
         }
         Err(KubeconfigError::FindPath) => Ok(None),
-        read => read.map_err(|error| no_cluster(&error)),
+        read => read.map_err(|error| no_cluster_error(&error)),
     }
 }
 
 /// Merges the kubeconfig files in `paths`, skipping missing files. Returns `None` if all are
 /// missing.
-fn merged(listed: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigError> {
-    std::env::split_paths(listed)
+fn merge_kubeconfigs(paths: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigError> {
+    std::env::split_paths(paths)
         .filter(|path| path.exists())
         .map(Kubeconfig::read_from)
-        .try_fold(None, |all: Option<Kubeconfig>, next| {
-            all.unwrap_or_default().merge(next?).map(Some)
+        .try_fold(None, |merged: Option<Kubeconfig>, next| {
+            merged.unwrap_or_default().merge(next?).map(Some)
         })
 }
 
 /// Applies a JSON merge patch to an object. A missing object is not an error.
-pub async fn merge<K>(
+pub async fn merge_patch<K>(
     api: &Api<K>,
     name: &str,
     patch: serde_json::Value,
-    doing: &str,
+    operation: &str,
 ) -> Result<(), ClusterError>
 where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
@@ -198,6 +198,6 @@ where
         .await
     {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        result => result.map(drop).map_err(ClusterError::api(doing)),
+        result => result.map(drop).map_err(ClusterError::api(operation)),
     }
 }

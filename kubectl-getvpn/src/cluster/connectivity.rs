@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use crds::pod::{PROGRAM, TUN_NAME};
 use crds::v1alpha1::{Flow as Exception, MemberDirection};
 use operator_core::explain::Flow;
-use operator_core::services::Place;
+use operator_core::services::PodLocation;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ pub(super) const UDP: u8 = 17;
 pub struct Participant {
     pub pod: String,
     pub namespace: String,
-    pub place: Place,
+    pub location: PodLocation,
     pub address: IpAddr,
     /// Flows that this member leaves unencrypted regardless of the group's rules.
     pub bypass: Vec<Exception>,
@@ -56,28 +56,31 @@ pub struct Probe {
 
 /// The probe result printed by `gm-sidecar reach --watch`.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
-struct Outcome {
+struct ProbeOutcome {
     error: Option<String>,
     clear: Option<u64>,
 }
 
-impl Outcome {
+impl ProbeOutcome {
     /// Merges the results from both ends of a UDP probe. Success depends only on `self`. Takes the
     /// larger plaintext count, because both ends may see the same packet.
-    fn beside(self, other: Self) -> Self {
+    fn merge_reverse(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
             None => error,
         });
-        let clear = self.clear.max(other.clear);
-        Self { error, clear }
+        let plaintext = self.clear.max(other.clear);
+        Self {
+            error,
+            clear: plaintext,
+        }
     }
 }
 
 /// The change in one member's packet counters during the test.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Difference {
+pub struct CounterDelta {
     pub pod: String,
     pub encrypted: u64,
     pub decrypted: u64,
@@ -88,10 +91,10 @@ pub struct Difference {
 }
 
 /// Computes the counter increases between two status snapshots of a member.
-pub fn difference(pod: &str, before: &Value, after: &Value) -> Difference {
+pub fn counter_delta(pod: &str, before: &Value, after: &Value) -> CounterDelta {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
     // Returns the nonzero increases of the counters under a JSON pointer.
-    let grown = |pointer: &str| -> BTreeMap<String, u64> {
+    let increases = |pointer: &str| -> BTreeMap<String, u64> {
         let earlier = before.pointer(pointer).unwrap_or(&Value::Null);
         let now = after.pointer(pointer).and_then(Value::as_object);
         now.into_iter()
@@ -105,25 +108,25 @@ pub fn difference(pod: &str, before: &Value, after: &Value) -> Difference {
             .filter(|(_, growth)| *growth > 0)
             .collect()
     };
-    let (packets, mut clear) = (grown("/packets"), grown("/guard/drops"));
-    clear.retain(|rule, _| rule.starts_with("clear_"));
-    Difference {
+    let (packets, mut plaintext) = (increases("/packets"), increases("/guard/drops"));
+    plaintext.retain(|rule, _| rule.starts_with("clear_"));
+    CounterDelta {
         pod: pod.to_owned(),
         encrypted: packets.get("sent").copied().unwrap_or(0),
         decrypted: packets.get("received").copied().unwrap_or(0),
-        dropped: grown("/drops"),
-        clear_dropped: clear.values().sum(),
+        dropped: increases("/drops"),
+        clear_dropped: plaintext.values().sum(),
     }
 }
 
 /// Returns whether every probe that was sent got an encrypted response and no plaintext was seen.
-pub fn passed(probes: &[Probe]) -> bool {
+pub fn all_passed(probes: &[Probe]) -> bool {
     let answered = probes.iter().all(|probe| probe.answered != Some(false));
-    answered && in_clear(probes) == 0
+    answered && count_plaintext_packets(probes) == 0
 }
 
 /// Returns the total number of unencrypted probe and response packets.
-pub fn in_clear(probes: &[Probe]) -> u64 {
+pub fn count_plaintext_packets(probes: &[Probe]) -> u64 {
     probes.iter().filter_map(|probe| probe.in_clear).sum()
 }
 
@@ -141,32 +144,32 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     let Some(flow) = flow else {
         return probe;
     };
-    let asked = ask(connection, from, flow);
+    let forward = run_reach(connection, from, flow);
     let outcome = if flow.protocol == UDP {
         // The kernel does not reply to UDP with UDP, so both ends must send probes at the same
         // time.
-        let (outcome, other) = tokio::join!(asked, ask(connection, to, flow.back()));
-        outcome.beside(other)
+        let (outcome, reverse) = tokio::join!(forward, run_reach(connection, to, flow.reversed()));
+        outcome.merge_reverse(reverse)
     } else {
-        asked.await
+        forward.await
     };
-    probe.by = Some(described(flow));
+    probe.by = Some(describe_flow(flow));
     probe.answered = Some(outcome.error.is_none());
     probe.in_clear = outcome.clear;
     probe.error = outcome.error;
     probe
 }
 
-async fn ask(connection: &Connection, pod: &str, flow: Flow) -> Outcome {
+async fn run_reach(connection: &Connection, pod: &str, flow: Flow) -> ProbeOutcome {
     let address = flow.destination.to_string();
     let (from, to) = flow.ports.unwrap_or_default();
     let (from, to) = (from.to_string(), to.to_string());
-    let program = [
+    let command = [
         PROGRAM,
         "reach",
         &address,
         "--protocol",
-        word(flow),
+        protocol_name(flow),
         "--source-port",
         &from,
         "--port",
@@ -175,21 +178,21 @@ async fn ask(connection: &Connection, pod: &str, flow: Flow) -> Outcome {
         TUN_NAME,
         "--watch",
     ];
-    let said = member::ask(connection, pod, &program).await;
-    let outcome = said
-        .map_err(|error| explained(error).to_string())
-        .and_then(|said| {
-            serde_json::from_str(&said)
+    let output = member::exec(connection, pod, &command).await;
+    let outcome = output
+        .map_err(|error| explain_outdated_sidecar(error).to_string())
+        .and_then(|output| {
+            serde_json::from_str(&output)
                 .map_err(|error| format!("member {pod} returned an invalid probe result: {error}"))
         });
-    outcome.unwrap_or_else(|error| Outcome {
+    outcome.unwrap_or_else(|error| ProbeOutcome {
         error: Some(error),
         clear: None,
     })
 }
 
 /// Replaces a sidecar's command-line usage error with a hint that the sidecar is outdated.
-fn explained(error: ClusterError) -> ClusterError {
+fn explain_outdated_sidecar(error: ClusterError) -> ClusterError {
     let unknown = ["unexpected argument", "unrecognized subcommand"];
     match error {
         ClusterError::Member { pod, message } if unknown.iter().any(|it| message.contains(it)) => {
@@ -204,7 +207,7 @@ fn explained(error: ClusterError) -> ClusterError {
 }
 
 /// Returns the `--protocol` value for `gm-sidecar reach`.
-fn word(flow: Flow) -> &'static str {
+fn protocol_name(flow: Flow) -> &'static str {
     match flow.protocol {
         TCP => "tcp",
         UDP => "udp",
@@ -213,8 +216,8 @@ fn word(flow: Flow) -> &'static str {
 }
 
 /// Formats a flow's protocol and ports for display.
-fn described(flow: Flow) -> String {
-    let protocol = word(flow).to_uppercase();
+fn describe_flow(flow: Flow) -> String {
+    let protocol = protocol_name(flow).to_uppercase();
     match flow.ports {
         Some((from, to)) => format!("{protocol} from port {from} to {to}"),
         None => protocol,
@@ -226,28 +229,28 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn state(sent: u64, clear: u64, replayed: u64) -> Value {
+    fn state(sent: u64, plaintext: u64, replayed: u64) -> Value {
         json!({
             "packets": {"sent": sent, "received": sent},
             "drops": {"replayed": replayed, "no_policy": 0},
-            "guard": {"drops": {"clear_inbound": clear, "other": 5}},
+            "guard": {"drops": {"clear_inbound": plaintext, "other": 5}},
         })
     }
 
-    fn probe(answered: Option<bool>, in_clear: Option<u64>) -> Probe {
+    fn probe(answered: Option<bool>, plaintext: Option<u64>) -> Probe {
         Probe {
             from: "a".to_owned(),
             to: "b".to_owned(),
             by: None,
             answered,
-            in_clear,
+            in_clear: plaintext,
             error: None,
         }
     }
 
     #[test]
-    fn only_what_grew_counts() {
-        let difference = difference("a", &state(10, 1, 2), &state(14, 1, 5));
+    fn counter_delta_includes_only_increases() {
+        let difference = counter_delta("a", &state(10, 1, 2), &state(14, 1, 5));
         assert_eq!((difference.encrypted, difference.decrypted), (4, 4));
         assert_eq!(difference.clear_dropped, 0);
         assert_eq!(
@@ -257,43 +260,43 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_that_is_too_old_to_be_asked_is_called_so() {
-        let said = |message: &str| {
+    fn reports_outdated_sidecar() {
+        let explain = |message: &str| {
             let (pod, message) = ("wan/a".to_owned(), message.to_owned());
-            explained(ClusterError::Member { pod, message }).to_string()
+            explain_outdated_sidecar(ClusterError::Member { pod, message }).to_string()
         };
-        let old = said("error: unexpected argument '--protocol' found");
+        let old = explain("error: unexpected argument '--protocol' found");
         assert!(old.contains("older than this plugin"), "{old}");
-        let silent = "no response from 10.1.0.3 arrived on getvpn0 within 3 s";
-        assert!(said(silent).ends_with(silent));
+        let timeout = "no response from 10.1.0.3 arrived on getvpn0 within 3 s";
+        assert!(explain(timeout).ends_with(timeout));
     }
 
     #[test]
-    fn a_missing_answer_does_not_pass_and_pairs_without_a_rule_do_not_matter() {
-        assert!(passed(&[probe(Some(true), Some(0)), probe(None, None)]));
-        assert!(!passed(&[
+    fn missing_response_fails_and_unprotected_pairs_are_ignored() {
+        assert!(all_passed(&[probe(Some(true), Some(0)), probe(None, None)]));
+        assert!(!all_passed(&[
             probe(Some(true), Some(0)),
             probe(Some(false), Some(0))
         ]));
     }
 
     #[test]
-    fn a_packet_in_clear_does_not_pass_whatever_was_answered() {
+    fn plaintext_packet_fails_despite_responses() {
         let probes = [probe(Some(true), Some(0)), probe(Some(true), Some(2))];
-        assert!(!passed(&probes));
-        assert_eq!(in_clear(&probes), 2);
+        assert!(!all_passed(&probes));
+        assert_eq!(count_plaintext_packets(&probes), 2);
     }
 
     #[test]
-    fn of_two_that_ask_each_other_the_first_answer_counts_and_every_packet_in_clear() {
-        let said = |text: &str| serde_json::from_str::<Outcome>(text).expect("an outcome");
-        let heard = || said(r#"{"error":null,"clear":0}"#);
-        let silent = || said(r#"{"error":"no answer","clear":3}"#);
-        let expected = Outcome {
+    fn udp_probe_uses_forward_result_and_plaintext_count_of_either_end() {
+        let parse = |text: &str| serde_json::from_str::<ProbeOutcome>(text).expect("an outcome");
+        let succeeded = || parse(r#"{"error":null,"clear":0}"#);
+        let timed_out = || parse(r#"{"error":"no answer","clear":3}"#);
+        let expected = ProbeOutcome {
             error: None,
             clear: Some(3),
         };
-        assert_eq!(heard().beside(silent()), expected);
-        assert_eq!(silent().beside(heard()), silent());
+        assert_eq!(succeeded().merge_reverse(timed_out()), expected);
+        assert_eq!(timed_out().merge_reverse(succeeded()), timed_out());
     }
 }

@@ -11,62 +11,66 @@ use kube::{Api, ResourceExt};
 use operator_core::group_member::selector::NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 
-use super::connection::{Connection, Kind};
+use super::connection::{Connection, NamespacedResource};
 use super::diagnosis::{Operators, Resource, Snapshot};
 use super::error::{ClusterError, is_forbidden};
-use super::system_dump::OPERATOR;
+use super::system_dump::OPERATOR_SELECTOR;
 
 /// The namespace in which the operator is installed by default.
-const USUAL_NAMESPACE: &str = "getvpn-system";
+const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 
 /// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
 /// namespace's snapshot.
 ///
 /// Returns a note if the user may not read the operator's pods or leases. Other errors from listing
 /// pods or leases are propagated.
-pub async fn add(
+pub async fn collect(
     connection: &Connection,
-    all: &mut BTreeMap<String, Snapshot>,
+    snapshots: &mut BTreeMap<String, Snapshot>,
 ) -> Result<Option<String>, ClusterError> {
-    let without_part = ListParams::default()
+    let without_role = ListParams::default()
         .labels(&format!("!{}", labels::ROLE))
         .fields("status.phase!=Succeeded,status.phase!=Failed")
         // Read from the API server's watch cache, because there may be many pods.
         .match_any();
-    let pods = connection.listed::<Pod>();
-    let pods = pods.list_metadata(&without_part).await;
+    let pods = connection.list_api::<Pod>();
+    let pods = pods.list_metadata(&without_role).await;
     for pod in pods.map_err(ClusterError::api("list pods"))?.items {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        if let Some(facts) = all.get_mut(&namespace) {
-            facts.other_pods.push(pod.metadata);
+        if let Some(snapshot) = snapshots.get_mut(&namespace) {
+            snapshot.other_pods.push(pod.metadata);
         }
     }
-    for (namespace, facts) in all.iter_mut() {
-        let to = connection.within(namespace);
-        if facts.resources.iter().any(has_no_pods) {
-            facts.template_labels = to_come(&to).await;
+    for (namespace, snapshot) in snapshots.iter_mut() {
+        let namespaced = connection.with_namespace(namespace);
+        if snapshot.resources.iter().any(has_no_pods) {
+            snapshot.template_labels = pod_template_labels(&namespaced).await;
         }
-        facts.create_failures = refused(&to, facts).await;
+        snapshot.create_failures = pod_creation_failures(&namespaced, snapshot).await;
     }
     let lease = format!("metadata.name={}", rbac::LEASE);
     let operators = Operators {
-        pods: readable(connection, &ListParams::default().labels(OPERATOR)).await?,
-        leases: readable(connection, &ListParams::default().fields(&lease)).await?,
+        pods: list_operator_objects(connection, &ListParams::default().labels(OPERATOR_SELECTOR))
+            .await?,
+        leases: list_operator_objects(connection, &ListParams::default().fields(&lease)).await?,
     };
     let now = runtime::clock::since_epoch().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
-    for (namespace, facts) in all {
-        facts.operator_finding = operators.check(namespace, now);
+    for (namespace, snapshot) in snapshots {
+        snapshot.operator_finding = operators.check(namespace, now);
     }
-    let blind = operators.pods.is_none() && operators.leases.is_none();
-    Ok(blind.then(|| {
+    let operator_unreadable = operators.pods.is_none() && operators.leases.is_none();
+    Ok(operator_unreadable.then(|| {
         "cannot check whether an operator manages these namespaces: this requires permission to `list` pods or leases in the operator's namespace".to_owned()
     }))
 }
 
 /// Marks the namespaces that have the protect label. Does nothing if the user may not list
 /// namespaces.
-pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Snapshot>) {
+pub async fn mark_labelled_namespaces(
+    connection: &Connection,
+    snapshots: &mut BTreeMap<String, Snapshot>,
+) {
     let labelled =
         ListParams::default().labels(&format!("{}={}", labels::INJECTION, labels::PROTECT));
     let namespaces = Api::<Namespace>::all(connection.client.clone());
@@ -75,7 +79,7 @@ pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Sn
         if namespace.metadata.deletion_timestamp.is_none()
             && (connection.all_namespaces || name == connection.namespace)
         {
-            all.entry(name).or_default().has_protect_label = true;
+            snapshots.entry(name).or_default().has_protect_label = true;
         }
     }
 }
@@ -86,27 +90,38 @@ fn has_no_pods(object: &Resource) -> bool {
         .conditions()
         .into_iter()
         .flatten()
-        .any(|one| one.type_ == NO_MATCHING_PODS)
+        .any(|condition| condition.type_ == NO_MATCHING_PODS)
 }
 
 /// Returns the pod template labels of a namespace's workloads. Skips workload kinds that the user
 /// may not list.
-async fn to_come(to: &Connection) -> Vec<BTreeMap<String, String>> {
-    let all = ListParams::default();
-    let mut found = Vec::new();
-    if let Ok(deployments) = to.named::<Deployment>().list(&all).await {
-        let specs = deployments.items.into_iter().filter_map(|one| one.spec);
-        found.extend(specs.map(|spec| spec.template));
+async fn pod_template_labels(connection: &Connection) -> Vec<BTreeMap<String, String>> {
+    let params = ListParams::default();
+    let mut templates = Vec::new();
+    if let Ok(deployments) = connection
+        .namespaced_api::<Deployment>()
+        .list(&params)
+        .await
+    {
+        let specs = deployments
+            .items
+            .into_iter()
+            .filter_map(|workload| workload.spec);
+        templates.extend(specs.map(|spec| spec.template));
     }
-    if let Ok(sets) = to.named::<StatefulSet>().list(&all).await {
-        let specs = sets.items.into_iter().filter_map(|one| one.spec);
-        found.extend(specs.map(|spec| spec.template));
+    if let Ok(sets) = connection
+        .namespaced_api::<StatefulSet>()
+        .list(&params)
+        .await
+    {
+        let specs = sets.items.into_iter().filter_map(|workload| workload.spec);
+        templates.extend(specs.map(|spec| spec.template));
     }
-    if let Ok(jobs) = to.named::<CronJob>().list(&all).await {
-        let specs = jobs.items.into_iter().filter_map(|one| one.spec);
-        found.extend(specs.filter_map(|spec| Some(spec.job_template.spec?.template)));
+    if let Ok(jobs) = connection.namespaced_api::<CronJob>().list(&params).await {
+        let specs = jobs.items.into_iter().filter_map(|workload| workload.spec);
+        templates.extend(specs.filter_map(|spec| Some(spec.job_template.spec?.template)));
     }
-    let labels = found
+    let labels = templates
         .into_iter()
         .filter_map(|template| template.metadata?.labels);
     labels.collect()
@@ -114,8 +129,11 @@ async fn to_come(to: &Connection) -> Vec<BTreeMap<String, String>> {
 
 /// Returns the name and latest `FailedCreate` message of each key server StatefulSet that is
 /// missing pods.
-async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
-    let groups = facts
+async fn pod_creation_failures(
+    connection: &Connection,
+    snapshot: &Snapshot,
+) -> Vec<(String, String)> {
+    let groups = snapshot
         .resources
         .iter()
         .filter_map(Resource::as_group)
@@ -130,11 +148,14 @@ async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for group in groups {
         let set = names::key_servers(&group.name_any());
-        let which = format!(
+        let field_selector = format!(
             "involvedObject.kind=StatefulSet,involvedObject.name={set},reason=FailedCreate"
         );
-        let events = to.named::<Event>();
-        let Ok(events) = events.list(&ListParams::default().fields(&which)).await else {
+        let events = connection.namespaced_api::<Event>();
+        let Ok(events) = events
+            .list(&ListParams::default().fields(&field_selector))
+            .await
+        else {
             continue;
         };
         let last = events
@@ -149,17 +170,27 @@ async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
 /// Lists the operator's objects cluster-wide, falling back to the default operator namespace.
 /// Returns `None` if access is forbidden. An empty fallback result also yields `None`, because the
 /// operator may be installed elsewhere.
-async fn readable<K: Kind>(
+async fn list_operator_objects<K: NamespacedResource>(
     connection: &Connection,
-    which: &ListParams,
+    params: &ListParams,
 ) -> Result<Option<Vec<K>>, ClusterError> {
     let failed = ClusterError::api("look for the operator");
-    match connection.everywhere().listed().list(which).await {
+    match connection
+        .with_all_namespaces()
+        .list_api()
+        .list(params)
+        .await
+    {
         Ok(found) => return Ok(Some(found.items)),
         Err(error) if is_forbidden(&error) => {}
         Err(error) => return Err(failed(error)),
     }
-    match connection.within(USUAL_NAMESPACE).named().list(which).await {
+    match connection
+        .with_namespace(DEFAULT_OPERATOR_NAMESPACE)
+        .namespaced_api()
+        .list(params)
+        .await
+    {
         Ok(found) => Ok(Some(found.items).filter(|found| !found.is_empty())),
         Err(error) if is_forbidden(&error) => Ok(None),
         Err(error) => Err(failed(error)),
@@ -177,19 +208,19 @@ mod tests {
 
     /// Starts a mock API server with one pod in namespace `shop`. Listing the operator's objects
     /// returns 403 if `forbidden`, or else an empty list.
-    async fn connection(refuses: bool) -> Connection {
+    async fn mock_connection(forbidden: bool) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut stream = BufReader::new(stream);
-                let (mut asked, mut line) = (String::new(), String::new());
-                stream.read_line(&mut asked).await.expect("a request");
+                let (mut request, mut line) = (String::new(), String::new());
+                stream.read_line(&mut request).await.expect("a request");
                 while line != "\r\n" {
                     line.clear();
                     stream.read_line(&mut line).await.expect("a header");
                 }
-                let (code, body) = answer(&asked, refuses);
+                let (code, body) = respond(&request, forbidden);
                 let body = body.to_string();
                 let length = body.len();
                 let text = format!(
@@ -207,29 +238,35 @@ mod tests {
         }
     }
 
-    fn answer(asked: &str, refuses: bool) -> (u16, Value) {
+    fn respond(request: &str, forbidden: bool) -> (u16, Value) {
         let pod = json!({"metadata": {"name": "web-0", "namespace": "shop"}});
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
-        if asked.contains("/namespaces/shop/pods?") {
+        if request.contains("/namespaces/shop/pods?") {
             (200, list(json!([pod])))
-        } else if refuses {
-            let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Forbidden", "message": "no", "code": 403});
-            (403, refusal)
+        } else if forbidden {
+            let rejection = json!({"kind": "Status", "status": "Failure", "reason": "Forbidden", "message": "no", "code": 403});
+            (403, rejection)
         } else {
             (200, list(json!([])))
         }
     }
 
     #[tokio::test]
-    async fn who_may_not_see_the_operator_gets_a_note_and_no_fault() {
-        for refuses in [true, false] {
-            let mut all = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
-            let to = connection(refuses).await;
-            let note = add(&to, &mut all).await.expect("API requests succeed");
-            let facts = &all["shop"];
-            assert_eq!(facts.other_pods.len(), 1);
-            assert_eq!(note.is_some(), refuses, "{note:?}");
-            assert_eq!(facts.operator_finding.is_none(), refuses, "{facts:?}");
+    async fn unreadable_operator_yields_note_instead_of_problem() {
+        for forbidden in [true, false] {
+            let mut snapshots = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
+            let api = mock_connection(forbidden).await;
+            let note = collect(&api, &mut snapshots)
+                .await
+                .expect("API requests succeed");
+            let snapshot = &snapshots["shop"];
+            assert_eq!(snapshot.other_pods.len(), 1);
+            assert_eq!(note.is_some(), forbidden, "{note:?}");
+            assert_eq!(
+                snapshot.operator_finding.is_none(),
+                forbidden,
+                "{snapshot:?}"
+            );
         }
     }
 }

@@ -16,14 +16,14 @@ pub enum ClusterError {
     )]
     NoCluster(String),
     /// A request to the API server failed.
-    #[error("cannot {doing}: {}", words(.source))]
+    #[error("cannot {operation}: {}", describe_api_error(.source))]
     Api {
-        doing: String,
+        operation: String,
         source: Box<kube::Error>,
     },
     /// The API server could not be reached.
     #[error("{error}; the API server of this context is {server}")]
-    NoAnswer {
+    Unreachable {
         server: String,
         /// The error of the failed request.
         error: Box<Self>,
@@ -62,11 +62,11 @@ pub enum ClusterError {
 }
 
 /// Returns the API server's error message, or the cause chain of a transport error.
-pub(crate) fn words(error: &kube::Error) -> String {
+pub(crate) fn describe_api_error(error: &kube::Error) -> String {
     match error {
-        kube::Error::Api(status) => crds::api_status::words(status),
-        kube::Error::Service(error) => runtime::causes(error.as_ref()),
-        other => runtime::causes(other),
+        kube::Error::Api(status) => crds::api_status::error_message(status),
+        kube::Error::Service(error) => runtime::error_chain(error.as_ref()),
+        other => runtime::error_chain(other),
     }
 }
 
@@ -90,10 +90,10 @@ impl ClusterError {
     }
 
     /// Adds the API server's URL to a transport error. Other errors are returned unchanged.
-    pub fn from_server(self, server: &str) -> Self {
+    pub fn with_server(self, server: &str) -> Self {
         match self {
             Self::Api { ref source, .. } if matches!(**source, kube::Error::Service(_)) => {
-                Self::NoAnswer {
+                Self::Unreachable {
                     server: server.to_owned(),
                     error: Box::new(self),
                 }
@@ -103,10 +103,10 @@ impl ClusterError {
     }
 
     /// Returns a closure that wraps a Kubernetes error with the failed operation.
-    pub(crate) fn api(doing: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
-        let doing = doing.into();
+    pub(crate) fn api(operation: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
+        let operation = operation.into();
         move |source| Self::Api {
-            doing,
+            operation,
             source: Box::new(source),
         }
     }
@@ -127,7 +127,7 @@ impl ClusterError {
     pub(crate) fn key_servers(group: &str, error: &ClientError) -> Self {
         Self::KeyServers {
             group: group.to_owned(),
-            message: runtime::causes(error),
+            message: runtime::error_chain(error),
         }
     }
 }

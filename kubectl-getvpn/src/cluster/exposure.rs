@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use operator_core::fingerprint;
-use operator_core::group_member::pods::{addresses, has_ended, workload};
+use operator_core::group_member::pods::{addresses, is_finished, workload};
 use operator_core::labels::Labels;
 use operator_core::node_context::node_sources;
 use operator_core::services::cluster_addresses;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::addresses::full_name;
 
 /// Label keys that identify a workload and do not change during a rollout.
-const IDENTIFYING: [&str; 8] = [
+const WORKLOAD_LABEL_KEYS: [&str; 8] = [
     "app.kubernetes.io/name",
     "app.kubernetes.io/instance",
     "app.kubernetes.io/component",
@@ -41,12 +41,12 @@ struct Peer {
 
 /// An index from IP address to the pod, Service or node that owns it.
 #[derive(Default)]
-pub struct Peers(BTreeMap<IpAddr, Peer>);
+pub struct PeerIndex(BTreeMap<IpAddr, Peer>);
 
 /// Aggregated flows between two workloads on one port.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Row {
+pub struct ExposureRow {
     pub workload: String,
     pub peer: String,
     pub addresses: BTreeSet<IpAddr>,
@@ -59,7 +59,7 @@ pub struct Row {
     selector: Option<(String, Labels)>,
 }
 
-impl Peers {
+impl PeerIndex {
     pub fn new(pods: &[Pod], services: &[Service], nodes: &[Node]) -> Self {
         let mut peers = BTreeMap::new();
         let mut add = |addresses: Vec<IpAddr>, name, selector| {
@@ -88,11 +88,11 @@ impl Peers {
         for pod in pods
             .iter()
             .filter(has_own_network)
-            .filter(|it| !has_ended(it))
+            .filter(|it| !is_finished(it))
         {
             let (namespace, mut labels) =
                 (pod.namespace().unwrap_or_default(), pod.labels().clone());
-            labels.retain(|key, _| IDENTIFYING.contains(&key.as_str()));
+            labels.retain(|key, _| WORKLOAD_LABEL_KEYS.contains(&key.as_str()));
             let name = workload(pod)
                 .map_or_else(|| full_name(pod), |(_, name)| format!("{namespace}/{name}"));
             add(
@@ -105,7 +105,7 @@ impl Peers {
     }
 
     /// Aggregates flows into rows, merging peers that belong to the same workload.
-    pub fn rows(&self, flows: &[ExposedFlow]) -> Vec<Row> {
+    pub fn aggregate(&self, flows: &[ExposedFlow]) -> Vec<ExposureRow> {
         let mut rows = BTreeMap::new();
         for (flow, address) in flows
             .iter()
@@ -130,7 +130,7 @@ impl Peers {
                 protocol_number,
                 port,
             );
-            let row = rows.entry(key).or_insert_with(|| Row {
+            let row = rows.entry(key).or_insert_with(|| ExposureRow {
                 workload: flow.workload.clone(),
                 peer: peer.name,
                 addresses: BTreeSet::new(),
@@ -148,9 +148,9 @@ impl Peers {
     }
 }
 
-impl Row {
+impl ExposureRow {
     /// Returns whether `outsiders: Deny` would block these flows.
-    pub fn is_cut_off_if_strict(&self) -> bool {
+    pub fn is_blocked_if_strict(&self) -> bool {
         self.direction == FlowDirection::Inbound
             && matches!(
                 self.reason,
@@ -170,10 +170,10 @@ impl Row {
 }
 
 /// Returns the `bypassPods` and `bypass` entries that allow inbound `rows`.
-pub fn exceptions(rows: &[Row]) -> BTreeMap<&'static str, Vec<Value>> {
+pub fn bypass_entries(rows: &[ExposureRow]) -> BTreeMap<&'static str, Vec<Value>> {
     let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
     for row in rows {
-        let (list, ends) = match &row.selector {
+        let (list, peer_entries) = match &row.selector {
             Some((namespace, labels)) if row.protocol().is_some() => {
                 let namespace =
                     json!({ "matchLabels": { "kubernetes.io/metadata.name": namespace } });
@@ -192,7 +192,7 @@ pub fn exceptions(rows: &[Row]) -> BTreeMap<&'static str, Vec<Value>> {
                     .collect(),
             ),
         };
-        for mut entry in ends {
+        for mut entry in peer_entries {
             match row.protocol() {
                 Some(name) => entry["protocol"] = json!(name),
                 None => entry["protocolNumber"] = json!(row.protocol_number),
@@ -205,7 +205,7 @@ pub fn exceptions(rows: &[Row]) -> BTreeMap<&'static str, Vec<Value>> {
             let name = format!(
                 "from-{:.50}-{:.6}",
                 words.join("-").to_lowercase(),
-                fingerprint::of(&entry)
+                fingerprint::hash_hex(&entry)
             );
             let (_, _, ports) = entries
                 .entry(name)
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pods_of_a_workload_become_one_exception_and_other_peers_go_by_address() {
+    fn workload_pods_share_one_bypass_entry_and_other_peers_use_addresses() {
         let pod = |address: &str| {
             let owner = json!({ "kind": "ReplicaSet", "name": "nginx-5d", "controller": true });
             let labels = json!({ "app": "nginx", "pod-template-hash": "5d" });
@@ -252,7 +252,7 @@ mod tests {
             reason: ExposureReason::Outsider,
             last_seen_time: Time(Default::default()),
         });
-        let rows = Peers::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).rows(&flows);
+        let rows = PeerIndex::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).aggregate(&flows);
         let peers: Vec<_> = rows
             .iter()
             .map(|it| (it.peer.as_str(), it.addresses.len()))
@@ -261,7 +261,7 @@ mod tests {
             peers,
             [("2001:db8::", 1), ("edge/nginx", 2), ("edge/nginx", 1)]
         );
-        let lists = exceptions(&rows);
+        let lists = bypass_entries(&rows);
         let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {
             panic!("{lists:?}")
         };

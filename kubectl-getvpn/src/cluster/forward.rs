@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::error::ClusterError;
 
 /// A port forward that runs until it is dropped.
-pub struct Forward {
+pub struct PortForward {
     /// Local address to connect to.
     pub address: SocketAddr,
     _tasks: JoinSet<()>,
@@ -20,29 +20,36 @@ pub struct Forward {
 ///
 /// Use this only for endpoints that require mutual TLS, because every local user can connect to the
 /// loopback address.
-pub async fn forward(pods: Api<Pod>, pod: &str, port: u16) -> Result<Forward, ClusterError> {
-    let local = ClusterError::file("listen on", "127.0.0.1:0");
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(&local)?;
-    let address = listener.local_addr().map_err(&local)?;
+pub async fn forward_port(
+    pods: Api<Pod>,
+    pod: &str,
+    port: u16,
+) -> Result<PortForward, ClusterError> {
+    let listen_error = ClusterError::file("listen on", "127.0.0.1:0");
+    let listener = TcpListener::bind(("127.0.0.1", 0))
+        .await
+        .map_err(&listen_error)?;
+    let address = listener.local_addr().map_err(&listen_error)?;
     let pod = pod.to_owned();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let mut connections = JoinSet::new();
-        while let Ok((mut near, _)) = listener.accept().await {
+        while let Ok((mut local_stream, _)) = listener.accept().await {
             let (pods, pod) = (pods.clone(), pod.clone());
             connections.spawn(async move {
                 // On failure, close the local connection. The client reports the error.
                 let Ok(mut forwarder) = pods.portforward(&pod, &[port]).await else {
                     return;
                 };
-                if let Some(mut far) = forwarder.take_stream(port) {
-                    let _ended = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+                if let Some(mut pod_stream) = forwarder.take_stream(port) {
+                    let _result =
+                        tokio::io::copy_bidirectional(&mut local_stream, &mut pod_stream).await;
                 }
             });
             while connections.try_join_next().is_some() {}
         }
     });
-    Ok(Forward {
+    Ok(PortForward {
         address,
         _tasks: tasks,
     })

@@ -9,25 +9,27 @@ use crds::pod;
 use crds::v1alpha1::{AuthenticationMode, Flow, GetVpnGroup, GroupMember, MulticastDelivery};
 use k8s_openapi::api::core::v1::Service;
 use operator_core::flow::ValueError;
-use operator_core::member::{Surroundings, presets, service_port};
-use operator_core::member_configuration::{self, Local};
+use operator_core::member::{MemberEnvironment, preset_flows, service_port};
+use operator_core::member_configuration::{self, LocalGroupSettings};
 
 /// Directory for the configuration and credentials of a gateway or VM.
-pub const DIRECTORY: &str = "/etc/getvpn";
+pub const CONFIG_DIRECTORY: &str = "/etc/getvpn";
 const CONTROL_SOCKET: &str = "/run/getvpn/control.sock";
 
 /// Returns the load balancer and external IPs of the key server Service. A load balancer may have
 /// no IP yet, or only a host name.
-pub fn outer_addresses(service: &Service) -> Vec<String> {
+pub fn external_ips(service: &Service) -> Vec<String> {
     let status = service.status.as_ref();
     let ingress = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
-    let balanced = ingress.into_iter().flatten().filter_map(|it| it.ip.clone());
+    let load_balancer_ips = ingress.into_iter().flatten().filter_map(|it| it.ip.clone());
     let external = service.spec.as_ref().and_then(|it| it.external_ips.clone());
-    balanced.chain(external.unwrap_or_default()).collect()
+    load_balancer_ips
+        .chain(external.unwrap_or_default())
+        .collect()
 }
 
 /// Returns the key servers' external IPs with the registration port. Falls back to the cluster IP.
-pub fn addresses(service: &Service) -> Vec<SocketAddr> {
+pub fn key_server_addresses(service: &Service) -> Vec<SocketAddr> {
     let spec = service.spec.as_ref();
     let port = spec
         .and_then(|spec| spec.ports.as_ref())
@@ -37,7 +39,7 @@ pub fn addresses(service: &Service) -> Vec<SocketAddr> {
         .find(|port| *port != 4500)
         .and_then(|port| u16::try_from(port).ok())
         .unwrap_or(pod::STANDARD_IKE_PORT);
-    let mut found = outer_addresses(service);
+    let mut found = external_ips(service);
     if found.is_empty() {
         found.extend(spec.and_then(|spec| spec.cluster_ip.clone()));
     }
@@ -51,7 +53,7 @@ pub fn addresses(service: &Service) -> Vec<SocketAddr> {
 /// Builds the configuration for `gm-sidecar --config`. `key_servers` comes from
 /// [`key_server_addresses`]. Fails on a resource value that admission validation would have
 /// rejected.
-pub fn configuration(
+pub fn build_config(
     member: &GroupMember,
     group: &GetVpnGroup,
     host: &str,
@@ -60,8 +62,8 @@ pub fn configuration(
     let name = member.metadata.name.as_deref().unwrap_or_default();
     let namespace = member.metadata.namespace.as_deref().unwrap_or("default");
     let spec = &member.spec;
-    let transit = transit(member, key_servers);
-    let file = |name: &str| PathBuf::from(format!("{DIRECTORY}/{name}"));
+    let transit = registration_transit_flows(member, key_servers);
+    let file = |name: &str| PathBuf::from(format!("{CONFIG_DIRECTORY}/{name}"));
     let authentication = match group.spec.authentication.mode {
         AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key(file("psk.key")),
         AuthenticationMode::Certificate => AuthenticationConfig::certificate(CertificateFiles {
@@ -70,17 +72,17 @@ pub fn configuration(
             trust_file: file(pod::GROUP_TRUST_FILE),
         }),
     };
-    let asked = key_servers.iter().map(|server| {
+    let registration_addresses = key_servers.iter().map(|server| {
         let port = service_port(server.port(), spec.nat_traversal);
         SocketAddr::new(server.ip(), port)
     });
-    let local = Local {
-        key_servers: asked.collect(),
+    let local = LocalGroupSettings {
+        key_servers: registration_addresses.collect(),
         key_server_identities: vec![member_configuration::key_server_identity(host, namespace)],
         authentication,
-        clear: transit.clone(),
+        plaintext_flows: transit.clone(),
         // Nothing on a gateway or VM would keep these addresses up to date; see `omitted_settings`.
-        others: None,
+        peer_addresses: None,
         rekey_sources: None,
     };
     let identity = member_configuration::identity(group, name, namespace);
@@ -94,24 +96,25 @@ pub fn configuration(
 
 /// Returns the flows that let other members' registrations pass through a gateway, both before and
 /// after the gateway registers.
-fn transit(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
-    let surroundings = Surroundings {
+fn registration_transit_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
+    let environment = MemberEnvironment {
         key_servers: key_servers.to_vec(),
-        ..Surroundings::default()
+        ..MemberEnvironment::default()
     };
-    presets(member, &surroundings)
+    preset_flows(member, &environment)
 }
 
 /// Returns one hint per setting that the group needs but the generated file omits. These settings
 /// list addresses that change with pods, and nothing on a gateway or VM would update them.
-pub fn left_out(group: &GetVpnGroup) -> Vec<&'static str> {
-    let copies = group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
-    let sources = group.spec.rekey.is_source_specific();
+pub fn omitted_settings(group: &GetVpnGroup) -> Vec<&'static str> {
+    let head_end_replication =
+        group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
+    let source_specific = group.spec.rekey.is_source_specific();
     [
-        copies.then_some(
+        head_end_replication.then_some(
             "add `multicastReceivers` to the entry in `groups`, with the addresses of all other members: the group has `multicastDelivery: HeadEndReplication`, so multicast traffic is sent only to listed members",
         ),
-        sources.then_some(
+        source_specific.then_some(
             "add `rekeySources` to the entry in `groups`, with the addresses of all key servers: the group has `rekey.multicast.sources: KeyServers`, but without the list rekeys are accepted from any source address",
         ),
     ]
@@ -135,51 +138,54 @@ mod tests {
     }
 
     #[test]
-    fn addresses_outside_of_the_cluster_come_before_its_own() {
+    fn prefers_external_ips_over_cluster_ip() {
         let addresses = |service: &Service| -> Vec<String> {
-            let found = addresses(service);
+            let found = key_server_addresses(service);
             found.iter().map(ToString::to_string).collect()
         };
-        let balanced =
+        let with_ip =
             json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}, {"hostname": "lb.example"}]}});
         assert_eq!(
-            addresses(&service(&balanced, &Value::Null)),
+            addresses(&service(&with_ip, &Value::Null)),
             ["192.0.2.7:8848"]
         );
         assert_eq!(
             addresses(&service(&Value::Null, &json!(["2001:db8::1"]))),
             ["[2001:db8::1]:8848"]
         );
-        let named = json!({"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}});
-        for without in [Value::Null, named] {
-            let service = service(&without, &Value::Null);
-            assert!(outer_addresses(&service).is_empty());
+        let hostname_only = json!({"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}});
+        for status in [Value::Null, hostname_only] {
+            let service = service(&status, &Value::Null);
+            assert!(external_ips(&service).is_empty());
             assert_eq!(addresses(&service), ["10.96.0.7:8848"]);
         }
     }
 
     #[test]
-    fn addresses_that_the_group_needs_and_the_file_lacks_are_named() {
-        let named = |settings: &Value| {
+    fn reports_omitted_settings() {
+        let reported = |settings: &Value| {
             let mut spec = json!({"groupID": 7, "keyServers": {}});
             for (name, value) in settings.as_object().expect("settings") {
                 spec[name] = value.clone();
             }
             let object = json!({"apiVersion": "getvpn.dev/v1alpha1", "kind": "GetVpnGroup", "metadata": {"name": "edge"}, "spec": spec});
             let group: GetVpnGroup = serde_json::from_value(object).expect("a group");
-            let notes = left_out(&group).join("; ");
+            let notes = omitted_settings(&group).join("; ");
             ["multicastReceivers", "rekeySources"].map(|field| notes.contains(field))
         };
         let rekey = |sources: &str| json!({"transport": "Multicast", "multicast": {"address": "239.192.0.1", "sources": sources}});
-        assert_eq!(named(&json!({})), [false, false]);
-        assert_eq!(named(&json!({"rekey": rekey("Any")})), [false, false]);
-        assert_eq!(named(&json!({"rekey": rekey("KeyServers")})), [false, true]);
-        let copies = json!({"multicastDelivery": "HeadEndReplication"});
-        assert_eq!(named(&copies), [true, false]);
+        assert_eq!(reported(&json!({})), [false, false]);
+        assert_eq!(reported(&json!({"rekey": rekey("Any")})), [false, false]);
+        assert_eq!(
+            reported(&json!({"rekey": rekey("KeyServers")})),
+            [false, true]
+        );
+        let replication = json!({"multicastDelivery": "HeadEndReplication"});
+        assert_eq!(reported(&replication), [true, false]);
     }
 
     /// Returns the generated configuration for a GroupMember with this spec.
-    fn file_of(spec: &Value) -> Value {
+    fn config_for(spec: &Value) -> Value {
         let object = |kind: &str, spec: &Value| json!({"apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "metadata": {"name": "edge", "namespace": "wan"}, "spec": spec});
         let group: GetVpnGroup = serde_json::from_value(object(
             "GetVpnGroup",
@@ -189,27 +195,28 @@ mod tests {
         let member: GroupMember =
             serde_json::from_value(object("GroupMember", spec)).expect("a member");
         let key_server: SocketAddr = "192.0.2.7:848".parse().expect("an address");
-        let file = configuration(&member, &group, "edge", &[key_server]).expect("valid resources");
+        let file = build_config(&member, &group, "edge", &[key_server]).expect("valid resources");
         file.check().expect("valid member configuration");
         serde_json::to_value(file).expect("a document")
     }
 
     #[test]
-    fn key_servers_are_named_with_the_one_port_at_which_a_whole_registration_stays() {
-        for (told, key_server) in [
+    fn key_server_port_follows_nat_traversal_mode() {
+        for (nat_traversal, key_server) in [
             ("Auto", "192.0.2.7:4500"),
             ("Required", "192.0.2.7:4500"),
             ("Disabled", "192.0.2.7:848"),
         ] {
-            let file = file_of(&json!({"groupRef": {"name": "edge"}, "natTraversal": told}));
-            let named = &file["groups"][0]["keyServers"];
-            assert_eq!(*named, json!([key_server]), "{told}");
+            let file =
+                config_for(&json!({"groupRef": {"name": "edge"}, "natTraversal": nat_traversal}));
+            let configured = &file["groups"][0]["keyServers"];
+            assert_eq!(*configured, json!([key_server]), "{nat_traversal}");
         }
     }
 
     #[test]
-    fn registrations_of_others_pass_unless_the_gateway_is_told_to_drop_them() {
-        let opened = json!([{
+    fn registration_transit_is_allowed_unless_disabled() {
+        let transit_flows = json!([{
             "name": "preset.registration-transit-0",
             "protocol": 17,
             "destination": "192.0.2.7/32",
@@ -220,8 +227,9 @@ mod tests {
             "source": "192.0.2.7/32",
             "sourcePorts": ["848", "4500"],
         }]);
-        let lists = |closed: &Value| {
-            let file = file_of(&json!({"groupRef": {"name": "edge"}, "failClosed": closed}));
+        let lists = |fail_closed: &Value| {
+            let file =
+                config_for(&json!({"groupRef": {"name": "edge"}, "failClosed": fail_closed}));
             let bypass = file["groups"][0]["bypass"].clone();
             (
                 bypass,
@@ -232,11 +240,11 @@ mod tests {
         let (none, include, exclude) = (json!([]), json!("Include"), json!("Exclude"));
         assert_eq!(
             lists(&json!({})),
-            (opened.clone(), include.clone(), none.clone())
+            (transit_flows.clone(), include.clone(), none.clone())
         );
         assert_eq!(
             lists(&json!({"localBypass": "Exclude"})),
-            (opened.clone(), exclude, opened)
+            (transit_flows.clone(), exclude, transit_flows)
         );
         assert_eq!(
             lists(&json!({"presets": []})),
@@ -245,8 +253,8 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_one_that_the_member_reads() {
-        let file = file_of(&json!({
+    fn generates_valid_member_config() {
+        let file = config_for(&json!({
             "groupRef": {"name": "edge"},
             "interfaces": ["eth0", "eth1"],
             "localInterface": "eth1",

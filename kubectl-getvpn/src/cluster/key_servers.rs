@@ -18,36 +18,39 @@ use rustls::pki_types::ServerName;
 
 use super::connection::Connection;
 use super::error::{ClusterError, is_forbidden};
-use super::forward::{Forward, forward};
+use super::forward::{PortForward, forward_port};
 use super::member;
 
 /// Timeout for the TCP connect and, separately, the TLS handshake. Allows for tunnelling through
 /// the API server.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Peer {
     name: String,
     client: Client,
-    _forward: Forward,
+    _forward: PortForward,
 }
 
 /// Admin clients for a group's running key servers. The primary named in the group's status comes
 /// first.
-pub struct KeyServers {
+pub struct KeyServerClients {
     group: String,
     peers: Vec<Peer>,
 }
 
-impl KeyServers {
+impl KeyServerClients {
     /// Sets up a port forward to each running key server. Fails if none is running or the client
     /// certificate cannot be read.
-    pub async fn of(connection: &Connection, group: &GetVpnGroup) -> Result<Self, ClusterError> {
-        let own = group.name_any();
-        own_key_servers(group)?;
-        let host = host_of(group);
-        let tls = credentials(connection, &host).await?;
-        let pods = connection.named::<Pod>();
-        let listed = pods_of(&pods, &host).await?;
+    pub async fn connect(
+        connection: &Connection,
+        group: &GetVpnGroup,
+    ) -> Result<Self, ClusterError> {
+        let group_name = group.name_any();
+        require_managed_key_servers(group)?;
+        let host = host_group_name(group);
+        let tls = load_tls_config(connection, &host).await?;
+        let pods = connection.namespaced_api::<Pod>();
+        let listed = list_pods(&pods, &host).await?;
         let status = group.status.as_ref();
         let primary = status.and_then(|it| it.key_servers.as_ref()?.primary.as_ref());
         let failed = |message| ClusterError::KeyServers {
@@ -55,18 +58,18 @@ impl KeyServers {
             message,
         };
         let mut peers = Vec::new();
-        for pod in listed.iter().filter(|pod| member::is_running(pod)) {
+        for pod in listed.iter().filter(|pod| member::is_pod_running(pod)) {
             let name = pod.name_any();
             let Some(ordinal) = names::ordinal(&host, &name) else {
                 continue;
             };
-            let forward = forward(pods.clone(), &name, ADMIN_PORT).await?;
+            let forward = forward_port(pods.clone(), &name, ADMIN_PORT).await?;
             let host_name = names::host(&host, &connection.namespace, ordinal);
             let server_name =
                 ServerName::try_from(host_name).map_err(|error| failed(error.to_string()))?;
             let client = Client::new(vec![forward.address.to_string()], tls.clone())
                 .with_server_name(server_name)
-                .with_connect_timeout(CONNECT);
+                .with_connect_timeout(CONNECT_TIMEOUT);
             peers.push(Peer {
                 name,
                 client,
@@ -76,45 +79,48 @@ impl KeyServers {
         peers.sort_by_key(|peer| (Some(&peer.name) != primary, peer.name.clone()));
         if peers.is_empty() {
             return Err(failed(format!(
-                "no key server is running; see `kubectl -n {} describe getvpngroup {own}`",
+                "no key server is running; see `kubectl -n {} describe getvpngroup {group_name}`",
                 connection.namespace
             )));
         }
-        Ok(Self { group: own, peers })
+        Ok(Self {
+            group: group_name,
+            peers,
+        })
     }
 
     /// Queries all key servers and returns each server's name with its status or error.
     pub async fn statuses(&self) -> Vec<(String, Result<ServerStatus, ClusterError>)> {
-        let asked = self.peers.iter().map(|peer| async {
-            let answer = peer.client.status().await;
-            let answer = answer.map_err(|error| ClusterError::key_servers(&self.group, &error));
-            (peer.name.clone(), answer)
+        let requests = self.peers.iter().map(|peer| async {
+            let response = peer.client.status().await;
+            let response = response.map_err(|error| ClusterError::key_servers(&self.group, &error));
+            (peer.name.clone(), response)
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(requests).await
     }
 
     /// Sends a request to each key server in turn until one handles it. Only the primary handles
     /// writes.
     ///
     /// Returns the first non-retryable error, or the last error if all key servers fail.
-    pub async fn ask<T>(
+    pub async fn request<T>(
         &self,
         request: impl AsyncFn(&Client) -> Result<T, ClientError>,
     ) -> Result<T, ClusterError> {
-        let mut last = ClientError::NoAddress;
+        let mut last_error = ClientError::NoAddress;
         for peer in &self.peers {
             match request(&peer.client).await {
-                Ok(answer) => return Ok(answer),
-                Err(error) if another_may_do_it(&error) => last = error,
+                Ok(response) => return Ok(response),
+                Err(error) if should_try_next_server(&error) => last_error = error,
                 Err(error) => return Err(ClusterError::key_servers(&self.group, &error)),
             }
         }
-        Err(ClusterError::key_servers(&self.group, &last))
+        Err(ClusterError::key_servers(&self.group, &last_error))
     }
 }
 
 /// Fails if the group uses external key servers, which the operator does not manage.
-pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
+pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     match group.spec.external_key_servers {
         Some(_) => Err(ClusterError::Usage(format!(
             "GetVpnGroup `{}` has `externalKeyServers`: query those key servers for its rules, keys and members",
@@ -126,13 +132,13 @@ pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
 
 /// Returns the name of the group that hosts `group`'s key servers: the `keyServersFrom` target, or
 /// else `group` itself.
-pub fn host_of(group: &GetVpnGroup) -> String {
+pub fn host_group_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
 /// Lists the key server pods of the group `host`, including pods that are not running.
-pub async fn pods_of(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
+pub async fn list_pods(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
     let selector = labels::key_servers(host).into_iter().collect();
     let listed = pods
         .list(&ListParams::default().labels_from(&selector))
@@ -143,7 +149,7 @@ pub async fn pods_of(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterErr
 
 /// Returns whether a failed request should be retried on the next key server. A replica's redirect
 /// to the primary cannot be followed, because that address is cluster-internal.
-fn another_may_do_it(error: &ClientError) -> bool {
+fn should_try_next_server(error: &ClientError) -> bool {
     match error {
         ClientError::Address { .. } | ClientError::Connect { .. } | ClientError::Tls { .. } => true,
         ClientError::Refused { body, .. } => {
@@ -156,28 +162,28 @@ fn another_may_do_it(error: &ClientError) -> bool {
 /// Builds a TLS configuration from the group's admin certificate, or from the read-only certificate
 /// if the user may not read the admin Secret. Key servers reject changes made with the read-only
 /// certificate and report the reason.
-async fn credentials(
+async fn load_tls_config(
     connection: &Connection,
     group: &str,
 ) -> Result<Arc<ClientConfig>, ClusterError> {
-    let secrets = connection.named::<Secret>();
+    let secrets = connection.namespaced_api::<Secret>();
     let (admin, reader) = (names::admin_secret(group), names::reader_secret(group));
-    let mut shown = format!("{}/{admin}", connection.namespace);
-    let mut doing = format!("read the administrator's certificate in Secret {shown}");
+    let mut secret_name = format!("{}/{admin}", connection.namespace);
+    let mut operation = format!("read the administrator's certificate in Secret {secret_name}");
     let mut found = secrets.get(&admin).await;
     if found.as_ref().is_err_and(is_forbidden) {
         match secrets.get(&reader).await {
             Ok(secret) => {
-                shown = format!("{}/{reader}", connection.namespace);
+                secret_name = format!("{}/{reader}", connection.namespace);
                 found = Ok(secret);
             }
-            Err(_) => doing.push_str(&format!(" or the read-only certificate in {reader}")),
+            Err(_) => operation.push_str(&format!(" or the read-only certificate in {reader}")),
         }
     }
-    let secret = found.map_err(ClusterError::api(doing))?;
+    let secret = found.map_err(ClusterError::api(operation))?;
     let data = secret.data.unwrap_or_default();
     let unusable = |error: &dyn std::fmt::Display| ClusterError::Credentials {
-        name: shown.clone(),
+        name: secret_name.clone(),
         message: error.to_string(),
     };
     let entry = |key: &str| match data.get(key) {
@@ -189,7 +195,7 @@ async fn credentials(
     let trusted = certificates("ca.crt")?;
     let chain = certificates("tls.crt")?;
     let key = pem::private_key(entry("tls.key")?, "tls.key").map_err(|error| unusable(&error))?;
-    runtime::tls::client_trusting(trusted)
+    runtime::tls::client_builder(trusted)
         .and_then(|client| client.with_client_auth_cert(chain, key))
         .map(Arc::new)
         .map_err(|error| unusable(&error))
@@ -207,8 +213,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_that_every_key_server_would_repeat_is_the_answer() {
-        let refused = |code: ErrorCode| ClientError::Refused {
+    fn retries_only_server_specific_rejections() {
+        let rejected = |code: ErrorCode| ClientError::Refused {
             status: code.http_status(),
             body: ErrorBody {
                 code,
@@ -217,32 +223,33 @@ mod tests {
             },
         };
         for code in [ErrorCode::NotPrimary, ErrorCode::NoQuorum] {
-            assert!(another_may_do_it(&refused(code)), "{code:?}");
+            assert!(should_try_next_server(&rejected(code)), "{code:?}");
         }
         // These two codes have the same HTTP status as `NotPrimary`.
         for code in [ErrorCode::SigningKeyConflict, ErrorCode::Superseded] {
-            assert!(!another_may_do_it(&refused(code)), "{code:?}");
+            assert!(!should_try_next_server(&rejected(code)), "{code:?}");
         }
     }
 
     /// Returns a connection to a mock API server that serves `secrets` and returns 403 for all
     /// other Secrets.
     fn api_server(secrets: Vec<Secret>) -> Connection {
-        let answer = move |uri: Uri| {
+        let response = move |uri: Uri| {
             let name = uri.path().rsplit('/').next();
             let found = secrets
                 .iter()
                 .find(|it| it.metadata.name.as_deref() == name);
-            let answer = match found {
+            let response = match found {
                 Some(secret) => (StatusCode::OK, Json(json!(secret))),
                 None => {
-                    let refusal = json!({ "status": "Failure", "code": 403, "message": "may not" });
-                    (StatusCode::FORBIDDEN, Json(refusal))
+                    let rejection =
+                        json!({ "status": "Failure", "code": 403, "message": "may not" });
+                    (StatusCode::FORBIDDEN, Json(rejection))
                 }
             };
-            std::future::ready(answer)
+            std::future::ready(response)
         };
-        let router: Router = Router::new().fallback(answer);
+        let router: Router = Router::new().fallback(response);
         Connection {
             client: kube::Client::new(router, "shop"),
             server: String::new(),
@@ -252,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_not_read_the_administrators_certificate_looks_with_that_of_readers() {
+    async fn falls_back_to_reader_certificate_when_admin_secret_is_forbidden() {
         let issued = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("certificate");
         let (certificate, key) = (issued.cert.pem(), issued.signing_key.serialize_pem());
         let secret = |name: &str| {
@@ -273,15 +280,15 @@ mod tests {
             }
         };
         let connection = api_server(vec![secret("wan-reader")]);
-        assert!(credentials(&connection, "wan").await.is_ok());
+        assert!(load_tls_config(&connection, "wan").await.is_ok());
         let connection = api_server(vec![secret("other-reader")]);
-        let error = credentials(&connection, "wan")
+        let error = load_tls_config(&connection, "wan")
             .await
             .expect_err("neither Secret is readable");
-        let words = error.to_string();
+        let message = error.to_string();
         assert!(
-            words.contains("shop/wan-admin") && words.contains("wan-reader"),
-            "{words}"
+            message.contains("shop/wan-admin") && message.contains("wan-reader"),
+            "{message}"
         );
     }
 }

@@ -2,8 +2,8 @@
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
-use operator_core::explain::{Answer, Flow, explain};
-use operator_core::group_member::coverage::in_clear;
+use operator_core::explain::{Flow, PolicyMatch, explain};
+use operator_core::group_member::coverage::bypass_rules;
 use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 
@@ -15,26 +15,29 @@ const ICMP: u8 = 1;
 const ICMP_V6: u8 = 58;
 
 /// Preferred probe port: rarely used by servers and outside the kernel's ephemeral range.
-pub const FREE: u16 = 61_009;
+pub const PROBE_PORT: u16 = 61_009;
 
 /// Builds the group policy that the operator sends to the key servers. Fails on API errors, or with
 /// a usage error if the group is invalid.
-pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPolicy, ClusterError> {
-    let here = connection.here();
-    let groups: Vec<GetVpnGroup> = here.list(None, "list groups").await?;
+pub async fn load_policy(
+    connection: &Connection,
+    group: &str,
+) -> Result<GroupPolicy, ClusterError> {
+    let namespaced = connection.with_current_namespace();
+    let groups: Vec<GetVpnGroup> = namespaced.list(None, "list groups").await?;
     let associations: Vec<SecurityAssociation> =
-        here.list(None, "list SecurityAssociations").await?;
+        namespaced.list(None, "list SecurityAssociations").await?;
     let mut named = groups
         .iter()
         .filter(|it| it.metadata.name.as_deref() == Some(group));
-    named.try_for_each(super::key_servers::own_key_servers)?;
-    let judgement = namespace::validate(&groups, &associations, &[] as &[GroupMember]);
-    let Some(validated) = judgement.group(group) else {
+    named.try_for_each(super::key_servers::require_managed_key_servers)?;
+    let validation = namespace::validate(&groups, &associations, &[] as &[GroupMember]);
+    let Some(validated) = validation.group(group) else {
         return Err(ClusterError::Usage(format!(
             "GetVpnGroup `{group}` was not accepted; run `kubectl getvpn diagnose` for the reason"
         )));
     };
-    let mut policy = policy::in_cluster(validated)
+    let mut policy = policy::build_for_cluster(validated)
         .map_err(|error| ClusterError::Usage(format!("GetVpnGroup `{group}`: {error}")))?;
     if let Some(migration) = networks::status(validated.group) {
         networks::apply(&mut policy, migration.step);
@@ -44,9 +47,13 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
 
 /// Finds a flow between two members that is encrypted in both directions. Prefers TCP, then UDP,
 /// then ICMP.
-pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<Flow> {
-    let policy = between(policy, from, to)?;
-    let found = |protocol, ports| {
+pub fn find_encrypted_flow(
+    policy: &GroupPolicy,
+    from: &Participant,
+    to: &Participant,
+) -> Option<Flow> {
+    let policy = effective_policy(policy, from, to)?;
+    let try_flow = |protocol, ports| {
         let flow = Flow {
             source: from.address,
             destination: to.address,
@@ -55,12 +62,12 @@ pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Optio
         };
         is_encrypted(&policy, flow).then_some(flow)
     };
-    let sources = ports(&policy, |rule| &rule.source_ports);
-    let destinations = ports(&policy, |rule| &rule.destination_ports);
+    let sources = candidate_ports(&policy, |rule| &rule.source_ports);
+    let destinations = candidate_ports(&policy, |rule| &rule.destination_ports);
     for protocol in [TCP, UDP] {
         for &source in &sources {
             for &destination in &destinations {
-                let flow = found(protocol, Some((source, destination)));
+                let flow = try_flow(protocol, Some((source, destination)));
                 if flow.is_some() {
                     return flow;
                 }
@@ -72,7 +79,7 @@ pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Optio
     } else {
         ICMP_V6
     };
-    found(ping, None)
+    try_flow(ping, None)
 }
 
 /// Returns whether a TCP connection from [`PROBE_PORT`] to another member's `port` is encrypted in
@@ -82,19 +89,23 @@ pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, 
         source: from.address,
         destination: to.address,
         protocol: TCP,
-        ports: Some((FREE, port)),
+        ports: Some((PROBE_PORT, port)),
     };
-    between(policy, from, to).is_some_and(|policy| is_encrypted(&policy, flow))
+    effective_policy(policy, from, to).is_some_and(|policy| is_encrypted(&policy, flow))
 }
 
 fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
-    let is_permitted = |flow: &Flow| matches!(explain(policy, flow), Answer::Rule { rule, .. } if rule.action == Action::Permit);
-    is_permitted(&flow) && is_permitted(&flow.back())
+    let is_permitted = |flow: &Flow| matches!(explain(policy, flow), PolicyMatch::Rule { rule, .. } if rule.action == Action::Permit);
+    is_permitted(&flow) && is_permitted(&flow.reversed())
 }
 
 /// Returns the effective policy between two members: their local bypass entries, followed by the
 /// group rules that match their addresses. Returns `None` if either member sends only plaintext.
-fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<GroupPolicy> {
+fn effective_policy(
+    policy: &GroupPolicy,
+    from: &Participant,
+    to: &Participant,
+) -> Option<GroupPolicy> {
     let encrypts = |member: &Participant| match member.direction {
         MemberDirection::Inherit => policy.direction == Direction::Both,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => true,
@@ -106,16 +117,16 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option
     let mut merged = policy.clone();
     let associations = merged.security_associations.iter_mut();
     if let Some(first) = associations.min_by_key(|association| association.order) {
-        let exceptions = from.bypass.iter().chain(&to.bypass).flat_map(in_clear);
+        let exceptions = from.bypass.iter().chain(&to.bypass).flat_map(bypass_rules);
         let rules = std::mem::take(&mut first.rules);
         first.rules = exceptions.chain(rules).collect();
     }
-    let fits = |rule: &Rule, from: &Participant, to: &Participant| {
+    let applies = |rule: &Rule, from: &Participant, to: &Participant| {
         rule.matches_pods(from.address, to.address)
     };
     for association in &mut merged.security_associations {
         let rules = &mut association.rules;
-        rules.retain(|rule| fits(rule, from, to) || fits(rule, to, from));
+        rules.retain(|rule| applies(rule, from, to) || applies(rule, to, from));
     }
     Some(merged)
 }
@@ -123,17 +134,17 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option
 /// Returns candidate ports for a probe. The matching rule changes only at port range boundaries, so
 /// the last port before each boundary is sufficient. High ports come first, because low ports are
 /// privileged and often in use.
-fn ports(policy: &GroupPolicy, of: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
+fn candidate_ports(policy: &GroupPolicy, port_ranges: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()
-        .flat_map(of)
+        .flat_map(port_ranges)
         .flat_map(|(low, high)| [low.saturating_sub(1), *high])
         .chain([u16::MAX])
         .filter(|port| *port != 0)
         .collect();
-    ports.sort_unstable_by(|one, other| other.cmp(one));
+    ports.sort_unstable_by(|a, b| b.cmp(a));
     ports.dedup();
-    ports.insert(0, FREE);
+    ports.insert(0, PROBE_PORT);
     ports
 }
 
@@ -166,7 +177,7 @@ mod tests {
         })
     }
 
-    fn both(action: &str, protocol: u8, ports: &Value) -> [Value; 2] {
+    fn bidirectional_rules(action: &str, protocol: u8, ports: &Value) -> [Value; 2] {
         [
             rule(action, Some(protocol), json!([]), ports.clone()),
             rule(action, Some(protocol), ports.clone(), json!([])),
@@ -176,7 +187,7 @@ mod tests {
     fn member(address: &str) -> Participant {
         Participant {
             namespace: String::new(),
-            place: Default::default(),
+            location: Default::default(),
             pod: address.to_owned(),
             address: address.parse().expect("an address"),
             bypass: Vec::new(),
@@ -185,77 +196,86 @@ mod tests {
     }
 
     /// Returns the protocol and ports of the selected probe flow.
-    fn chosen(policy: &GroupPolicy) -> Option<(u8, Option<(u16, u16)>)> {
-        let flow = flow(policy, &member("10.1.0.1"), &member("10.2.0.1"))?;
+    fn select_flow(policy: &GroupPolicy) -> Option<(u8, Option<(u16, u16)>)> {
+        let flow = find_encrypted_flow(policy, &member("10.1.0.1"), &member("10.2.0.1"))?;
         Some((flow.protocol, flow.ports))
     }
 
     #[test]
-    fn the_flow_is_one_that_the_rules_encrypt_both_ways() {
+    fn selects_flow_encrypted_in_both_directions() {
         let all = rule("Permit", None, json!([]), json!([]));
         assert_eq!(
-            chosen(&policy(std::slice::from_ref(&all))),
-            Some((TCP, Some((FREE, FREE))))
+            select_flow(&policy(std::slice::from_ref(&all))),
+            Some((TCP, Some((PROBE_PORT, PROBE_PORT))))
         );
-        let web = both("Permit", TCP, &json!([[443, 443]]));
-        assert_eq!(chosen(&policy(&web)), Some((TCP, Some((FREE, 443)))));
-        let voice = both("Permit", UDP, &json!([[16_384, 32_767]]));
-        assert_eq!(chosen(&policy(&voice)), Some((UDP, Some((FREE, 32_767)))));
-        let ping = rule("Permit", Some(ICMP), json!([]), json!([]));
-        assert_eq!(chosen(&policy(&[ping])), Some((ICMP, None)));
-
-        let [there, _] = web;
+        let web = bidirectional_rules("Permit", TCP, &json!([[443, 443]]));
         assert_eq!(
-            chosen(&policy(&[there])),
+            select_flow(&policy(&web)),
+            Some((TCP, Some((PROBE_PORT, 443))))
+        );
+        let voice = bidirectional_rules("Permit", UDP, &json!([[16_384, 32_767]]));
+        assert_eq!(
+            select_flow(&policy(&voice)),
+            Some((UDP, Some((PROBE_PORT, 32_767))))
+        );
+        let ping = rule("Permit", Some(ICMP), json!([]), json!([]));
+        assert_eq!(select_flow(&policy(&[ping])), Some((ICMP, None)));
+
+        let [forward, _] = web;
+        assert_eq!(
+            select_flow(&policy(&[forward])),
             None,
             "responses would be unencrypted"
         );
-        let mut bringing_up = policy(&[all]);
-        bringing_up.direction = Direction::ReceiveOnly;
+        let mut receive_only = policy(&[all]);
+        receive_only.direction = Direction::ReceiveOnly;
         assert_eq!(
-            chosen(&bringing_up),
+            select_flow(&receive_only),
             None,
             "receive-only members do not encrypt"
         );
     }
 
     #[test]
-    fn members_that_encrypt_by_themselves_are_tested_before_their_group_does() {
+    fn member_direction_overrides_group_direction() {
         let mut policy = policy(&[rule("Permit", None, json!([]), json!([]))]);
         let (mut one, mut other) = (member("10.1.0.1"), member("10.2.0.1"));
         one.direction = MemberDirection::InboundOptional;
-        for (group, theirs, tested) in [
+        for (group, peer_direction, tested) in [
             (Direction::ReceiveOnly, MemberDirection::Inherit, false),
             (Direction::ReceiveOnly, MemberDirection::Bidirectional, true),
             (Direction::Both, MemberDirection::Inherit, true),
             (Direction::Both, MemberDirection::InboundOnly, false),
         ] {
             policy.direction = group;
-            other.direction = theirs;
-            let flows = [flow(&policy, &one, &other), flow(&policy, &other, &one)];
+            other.direction = peer_direction;
+            let flows = [
+                find_encrypted_flow(&policy, &one, &other),
+                find_encrypted_flow(&policy, &other, &one),
+            ];
             assert_eq!(
                 flows.map(|flow| flow.is_some()),
                 [tested; 2],
-                "{group:?} {theirs:?}"
+                "{group:?} {peer_direction:?}"
             );
         }
     }
 
     #[test]
-    fn what_an_earlier_rule_leaves_in_clear_is_not_chosen() {
-        let mut rules = both("Deny", TCP, &json!([[100, 65_535]])).to_vec();
+    fn skips_flows_denied_by_an_earlier_rule() {
+        let mut rules = bidirectional_rules("Deny", TCP, &json!([[100, 65_535]])).to_vec();
         rules.push(rule("Permit", Some(TCP), json!([]), json!([])));
-        assert_eq!(chosen(&policy(&rules)), Some((TCP, Some((99, 99)))));
+        assert_eq!(select_flow(&policy(&rules)), Some((TCP, Some((99, 99)))));
     }
 
     #[test]
-    fn what_one_of_the_two_leaves_in_clear_by_itself_is_not_chosen() {
+    fn skips_flows_bypassed_by_either_member() {
         let policy = policy(&[rule("Permit", None, json!([]), json!([]))]);
         let exception = |text: Value| serde_json::from_value::<Exception>(text).expect("a flow");
         let (one, mut other) = (member("10.1.0.1"), member("10.2.0.1"));
         other.bypass = vec![exception(json!({"name": "tcp", "protocol": "TCP"}))];
         let protocol = |from: &Participant, to: &Participant| {
-            flow(&policy, from, to).map(|flow| flow.protocol)
+            find_encrypted_flow(&policy, from, to).map(|flow| flow.protocol)
         };
         assert_eq!(protocol(&one, &other), Some(UDP));
         assert_eq!(protocol(&other, &one), Some(UDP));

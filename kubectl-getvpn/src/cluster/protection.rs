@@ -7,14 +7,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::protection::{
-    GROUP, GroupName, Plan, check_storage, default_placement, is_name,
+    DEFAULT_GROUP, GroupName, ProtectionPlan, check_storage, default_placement, has_dns_label_chars,
 };
 
 use super::connection::Connection;
 use super::error::ClusterError;
 
 const OPERATOR_LABELS: &str = "app.kubernetes.io/name=getvpn";
-const OPERATOR: &str = "getvpn-operator";
+const OPERATOR_DEPLOYMENT: &str = "getvpn-operator";
 
 /// Placement of the member process for protected pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -26,14 +26,14 @@ pub enum Placement {
 }
 
 /// Returns a namespace, or a usage error if it does not exist.
-pub async fn namespace(connection: &Connection, name: &str) -> Result<Namespace, ClusterError> {
+pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namespace, ClusterError> {
     let missing = || {
         ClusterError::Usage(format!(
             "there is no namespace `{}`; create it first",
             name.escape_debug()
         ))
     };
-    if !is_name(name) {
+    if !has_dns_label_chars(name) {
         return Err(missing());
     }
     let found = Api::<Namespace>::all(connection.client.clone())
@@ -45,19 +45,19 @@ pub async fn namespace(connection: &Connection, name: &str) -> Result<Namespace,
 }
 
 /// Builds the plan for `protect`. Fails with a usage error that lists every missing prerequisite.
-pub async fn plan(
+pub async fn build_plan(
     connection: &Connection,
     namespaces: &[String],
     group: Option<GroupName>,
     placement: Option<Placement>,
-) -> Result<Plan, ClusterError> {
+) -> Result<ProtectionPlan, ClusterError> {
     let operators: Vec<Deployment> = connection
-        .everywhere()
+        .with_all_namespaces()
         .list(Some(OPERATOR_LABELS), "look for the operator")
         .await?;
     let operator = operators
         .iter()
-        .find(|it| it.name_any() == OPERATOR)
+        .find(|it| it.name_any() == OPERATOR_DEPLOYMENT)
         .ok_or_else(|| {
             ClusterError::Usage(
                 "getvpn is not installed in this cluster; install its Helm chart first".to_owned(),
@@ -72,15 +72,15 @@ pub async fn plan(
     let system = operator.namespace().unwrap_or_default();
     let group = group.unwrap_or_else(|| GroupName {
         namespace: system.clone(),
-        name: GROUP.to_owned(),
+        name: DEFAULT_GROUP.to_owned(),
     });
-    namespace(connection, &group.namespace).await?;
+    get_namespace(connection, &group.namespace).await?;
     let existing = connection
-        .within(&group.namespace)
-        .named()
+        .with_namespace(&group.namespace)
+        .namespaced_api()
         .get_opt(&group.name)
         .await;
-    let plan = Plan {
+    let plan = ProtectionPlan {
         existing: existing.map_err(ClusterError::api("read the group"))?,
         placement: match placement {
             Some(Placement::Node) => MemberPlacement::Node,
@@ -104,9 +104,9 @@ pub async fn plan(
         ));
     }
     for name in namespaces {
-        let object = namespace(connection, name).await?;
+        let object = get_namespace(connection, name).await?;
         let members: Vec<GroupMember> = connection
-            .within(name)
+            .with_namespace(name)
             .list(None, "list GroupMembers")
             .await?;
         problems.extend(plan.check(&object.metadata, &members));

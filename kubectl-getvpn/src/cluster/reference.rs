@@ -11,17 +11,17 @@ use kube::core::Selector;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::labels;
 
-use super::connection::{Connection, Kind};
+use super::connection::{Connection, NamespacedResource};
 use super::error::{ClusterError, is_forbidden};
 use super::member;
 
 /// Jaro similarity above which a name is suggested as a typo correction. clap uses the same
 /// threshold for subcommands.
-const ALIKE: f64 = 0.7;
+const SIMILARITY_THRESHOLD: f64 = 0.7;
 
 /// Returns whether `word` is the singular, plural or short name of kind `K`, with or without the
 /// API group.
-fn means<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool {
+fn matches_kind<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool {
     let (name, group) = word.split_once('.').unwrap_or((word, ""));
     let name = name.to_ascii_lowercase();
     let known =
@@ -30,10 +30,10 @@ fn means<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool {
 }
 
 /// Extracts the name from `NAME` or `KIND/NAME`.
-fn name_of<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<String, String> {
+fn parse_name<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<String, String> {
     match text.split_once('/') {
         None => Ok(text.to_owned()),
-        Some((kind, name)) if means::<K>(kind, short) => Ok(name.to_owned()),
+        Some((kind, name)) if matches_kind::<K>(kind, short) => Ok(name.to_owned()),
         Some(_) => {
             let kind = K::kind(&()).to_ascii_lowercase();
             Err(format!("expected `NAME` or `{kind}/NAME`"))
@@ -43,42 +43,42 @@ fn name_of<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<Str
 
 /// Parses a group reference: `NAME` or `getvpngroup/NAME`.
 pub fn group(text: &str) -> Result<String, String> {
-    name_of::<GetVpnGroup>(text, "gvg")
+    parse_name::<GetVpnGroup>(text, "gvg")
 }
 
 /// Parses a GroupMember reference: `NAME` or `groupmember/NAME`.
 pub fn group_member(text: &str) -> Result<String, String> {
-    name_of::<GroupMember>(text, "gvm")
+    parse_name::<GroupMember>(text, "gvm")
 }
 
 /// Returns the name in `service/NAME`.
 pub fn service(text: &str) -> Option<&str> {
     let (kind, name) = text.split_once('/')?;
-    means::<Service>(kind, "svc").then_some(name)
+    matches_kind::<Service>(kind, "svc").then_some(name)
 }
 
 /// Returns the entry of `known` most similar to `name`, if it is similar enough to suggest.
-pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known
         .into_iter()
         .map(|it| (strsim::jaro(name, it), it))
-        .filter(|(likeness, _)| *likeness > ALIKE)
-        .max_by(|one, other| one.0.total_cmp(&other.0))
+        .filter(|(similarity, _)| *similarity > SIMILARITY_THRESHOLD)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, it)| it)
 }
 
 /// Appends a "did you mean" suggestion to a key server error if `name` is not among the `known`
 /// members.
-pub fn advised<'a>(
+pub fn add_suggestion<'a>(
     error: ClusterError,
     name: &str,
     known: impl Iterator<Item = &'a str> + Clone,
 ) -> ClusterError {
-    match (error, alike(name, known.clone())) {
-        (ClusterError::KeyServers { group, message }, Some(meant))
+    match (error, closest_match(name, known.clone())) {
+        (ClusterError::KeyServers { group, message }, Some(suggestion))
             if !known.into_iter().any(|it| it == name) =>
         {
-            let message = format!("{message}; did you mean `{meant}`?");
+            let message = format!("{message}; did you mean `{suggestion}`?");
             ClusterError::KeyServers { group, message }
         }
         (error, _) => error,
@@ -87,71 +87,78 @@ pub fn advised<'a>(
 
 /// Builds a not-found error that suggests another namespace or a similar name. Uses `fallback_hint`
 /// if there is no suggestion.
-pub async fn absent<K: Kind>(
+pub async fn not_found_error<K: NamespacedResource>(
     connection: &Connection,
     name: &str,
     parameters: &ListParams,
-    otherwise: &str,
+    fallback_hint: &str,
 ) -> ClusterError {
-    let (kind, own) = (K::kind(&()), &connection.namespace);
+    let (kind, current_namespace) = (K::kind(&()), &connection.namespace);
     // The suggestion is best effort. Without cluster-wide access, search only the current
     // namespace.
-    let everywhere = Api::<K>::all(connection.client.clone());
-    let found = match everywhere.list_metadata(parameters).await {
+    let cluster_wide = Api::<K>::all(connection.client.clone());
+    let found = match cluster_wide.list_metadata(parameters).await {
         Ok(found) => found.items,
         Err(_) => {
-            let here = connection.named::<K>().list_metadata(parameters).await;
-            here.map(|found| found.items).unwrap_or_default()
+            let local = connection
+                .namespaced_api::<K>()
+                .list_metadata(parameters)
+                .await;
+            local.map(|found| found.items).unwrap_or_default()
         }
     };
-    let places: Vec<(String, String)> = found
+    let names: Vec<(String, String)> = found
         .iter()
         .map(|it| (it.namespace().unwrap_or_default(), it.name_any()))
         .collect();
-    let here = places.iter().filter(|(namespace, _)| namespace == own);
-    let advice = match places.iter().find(|(_, other)| other == name) {
+    let local = names
+        .iter()
+        .filter(|(namespace, _)| namespace == current_namespace);
+    let hint = match names.iter().find(|(_, other)| other == name) {
         Some((namespace, _)) => {
             format!("there is one in namespace `{namespace}`: add `-n {namespace}`")
         }
-        None => match alike(name, here.map(|(_, other)| other.as_str())) {
-            Some(meant) => format!("did you mean `{meant}`?"),
-            None => otherwise.to_owned(),
+        None => match closest_match(name, local.map(|(_, other)| other.as_str())) {
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
+            None => fallback_hint.to_owned(),
         },
     };
     ClusterError::Usage(format!(
-        "there is no {kind} `{name}` in namespace `{own}`; {advice}"
+        "there is no {kind} `{name}` in namespace `{current_namespace}`; {hint}"
     ))
 }
 
 /// Fetches an object by name. Error messages refer to it as `noun`, and include `fallback_hint` if
 /// no similar name exists.
-pub async fn object<K: Kind>(
+pub async fn get_object<K: NamespacedResource>(
     connection: &Connection,
     noun: &str,
     name: &str,
-    otherwise: &str,
+    fallback_hint: &str,
 ) -> Result<K, ClusterError> {
-    let found = connection.named().get_opt(name).await;
+    let found = connection.namespaced_api().get_opt(name).await;
     match found.map_err(ClusterError::api(format!("read {noun} {name}")))? {
         Some(object) => Ok(object),
-        None => Err(absent::<K>(connection, name, &ListParams::default(), otherwise).await),
+        None => {
+            Err(not_found_error::<K>(connection, name, &ListParams::default(), fallback_hint).await)
+        }
     }
 }
 
 /// Resolves `NAME`, `pod/NAME` or a workload reference such as `deployment/NAME` to a pod name. If
 /// several pods match, prefers a pod with a running member and prints the choice to stderr. Fails
 /// if no pod matches.
-pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterError> {
+pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, ClusterError> {
     let (kind, name) = text.split_once('/').unwrap_or(("pod", text));
-    if !means::<Pod>(kind, "po") {
-        return pod_behind(connection, kind, name).await;
+    if !matches_kind::<Pod>(kind, "po") {
+        return resolve_workload_pod(connection, kind, name).await;
     }
-    match connection.named::<Pod>().get_opt(name).await {
+    match connection.namespaced_api::<Pod>().get_opt(name).await {
         Ok(Some(_)) => Ok(name.to_owned()),
         Ok(None) => {
-            let ours = ListParams::default().labels(labels::ROLE);
-            let otherwise = "`kubectl get pods -A` lists all pods";
-            Err(absent::<Pod>(connection, name, &ours, otherwise).await)
+            let getvpn_pods = ListParams::default().labels(labels::ROLE);
+            let fallback_hint = "`kubectl get pods -A` lists all pods";
+            Err(not_found_error::<Pod>(connection, name, &getvpn_pods, fallback_hint).await)
         }
         // A user may be allowed to exec into a pod without being allowed to read it.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
@@ -160,18 +167,18 @@ pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterE
 }
 
 /// Returns the name of a pod selected by a workload or Service.
-async fn pod_behind(
+async fn resolve_workload_pod(
     connection: &Connection,
     kind: &str,
     name: &str,
 ) -> Result<String, ClusterError> {
     let resource = match kind {
-        _ if means::<Deployment>(kind, "deploy") => ApiResource::erase::<Deployment>(&()),
-        _ if means::<StatefulSet>(kind, "sts") => ApiResource::erase::<StatefulSet>(&()),
-        _ if means::<DaemonSet>(kind, "ds") => ApiResource::erase::<DaemonSet>(&()),
-        _ if means::<ReplicaSet>(kind, "rs") => ApiResource::erase::<ReplicaSet>(&()),
-        _ if means::<Job>(kind, "job") => ApiResource::erase::<Job>(&()),
-        _ if means::<Service>(kind, "svc") => ApiResource::erase::<Service>(&()),
+        _ if matches_kind::<Deployment>(kind, "deploy") => ApiResource::erase::<Deployment>(&()),
+        _ if matches_kind::<StatefulSet>(kind, "sts") => ApiResource::erase::<StatefulSet>(&()),
+        _ if matches_kind::<DaemonSet>(kind, "ds") => ApiResource::erase::<DaemonSet>(&()),
+        _ if matches_kind::<ReplicaSet>(kind, "rs") => ApiResource::erase::<ReplicaSet>(&()),
+        _ if matches_kind::<Job>(kind, "job") => ApiResource::erase::<Job>(&()),
+        _ if matches_kind::<Service>(kind, "svc") => ApiResource::erase::<Service>(&()),
         _ => {
             return Err(ClusterError::Usage(format!(
                 "unsupported kind in `{kind}/{name}`; use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`"
@@ -184,33 +191,33 @@ async fn pod_behind(
         .get(name)
         .await
         .map_err(ClusterError::api(format!("read {kind}/{name}")))?;
-    let written = object.data["spec"]["selector"].clone();
+    let raw_selector = object.data["spec"]["selector"].clone();
     let selector = if resource.kind == Service::kind(&()) {
-        let labels = serde_json::from_value(written).unwrap_or_default();
+        let labels = serde_json::from_value(raw_selector).unwrap_or_default();
         Ok(LabelSelector {
             match_labels: Some(labels),
             ..LabelSelector::default()
         })
     } else {
-        serde_json::from_value(written)
+        serde_json::from_value(raw_selector)
     };
     let selector = selector.ok().and_then(|it| Selector::try_from(it).ok());
     // An empty selector would match every pod.
     let selector = selector.filter(|selector| !selector.to_string().is_empty());
-    let none = || {
+    let no_pod_error = || {
         ClusterError::Usage(format!(
             "{kind}/{name} in namespace `{namespace}` has no pod"
         ))
     };
-    let parameters = ListParams::default().labels_from(&selector.ok_or_else(none)?);
-    let pods = connection.named::<Pod>().list(&parameters).await;
+    let parameters = ListParams::default().labels_from(&selector.ok_or_else(no_pod_error)?);
+    let pods = connection.namespaced_api::<Pod>().list(&parameters).await;
     let mut pods = pods
         .map_err(ClusterError::api(format!("list the pods of {kind}/{name}")))?
         .items;
-    pods.sort_by_key(|pod| (!member::runs(pod), pod.name_any()));
-    let chosen = pods.first().ok_or_else(none)?.name_any();
+    pods.sort_by_key(|pod| (!member::has_running_member(pod), pod.name_any()));
+    let chosen = pods.first().ok_or_else(no_pod_error)?.name_any();
     if pods.len() > 1 {
-        runtime::complain!(
+        runtime::print_error!(
             "note: {} pods of {kind}/{name}, using pod/{chosen}",
             pods.len()
         );
@@ -223,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_named_as_kubectl_names_objects() {
+    fn parses_kubectl_style_references() {
         for text in [
             "wan",
             "getvpngroup/wan",
@@ -234,32 +241,35 @@ mod tests {
         ] {
             assert_eq!(group(text).as_deref(), Ok("wan"), "{text}");
         }
-        let refused = group("pod/wan").expect_err("another kind");
-        assert!(refused.contains("getvpngroup/NAME"), "{refused}");
+        let error = group("pod/wan").expect_err("another kind");
+        assert!(error.contains("getvpngroup/NAME"), "{error}");
         assert!(group("getvpngroup.example.com/wan").is_err());
         assert_eq!(group_member("gvm/edge").as_deref(), Ok("edge"));
     }
 
     #[test]
-    fn the_likest_name_was_meant_and_none_when_all_differ() {
+    fn suggests_closest_name_only_if_similar() {
         let known = ["branches", "branch-office", "shop"];
-        assert_eq!(alike("brunches", known), Some("branches"));
-        assert_eq!(alike("wxyz", known), None);
+        assert_eq!(closest_match("brunches", known), Some("branches"));
+        assert_eq!(closest_match("wxyz", known), None);
     }
 
     #[test]
-    fn a_refusal_names_the_member_that_was_meant_unless_it_is_about_another_matter() {
-        let said = |name: &str| {
-            let refusal = ClusterError::KeyServers {
+    fn suggests_member_only_for_unknown_name() {
+        let message_for = |name: &str| {
+            let rejection = ClusterError::KeyServers {
                 group: "wan".to_owned(),
                 message: "no".to_owned(),
             };
             let known = ["FQDN:edge-1.example.com", "FQDN:web-0.example.com"];
-            advised(refusal, name, known.into_iter()).to_string()
+            add_suggestion(rejection, name, known.into_iter()).to_string()
         };
-        let meant = "key servers of wan: no; did you mean `FQDN:edge-1.example.com`?";
-        assert_eq!(said("FQDN:egde-1.example.com"), meant);
-        assert_eq!(said("FQDN:web-0.example.com"), "key servers of wan: no");
-        assert_eq!(said("xyz"), "key servers of wan: no");
+        let expected = "key servers of wan: no; did you mean `FQDN:edge-1.example.com`?";
+        assert_eq!(message_for("FQDN:egde-1.example.com"), expected);
+        assert_eq!(
+            message_for("FQDN:web-0.example.com"),
+            "key servers of wan: no"
+        );
+        assert_eq!(message_for("xyz"), "key servers of wan: no");
     }
 }

@@ -7,26 +7,26 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::group_member::pods::concerned;
+use operator_core::group_member::pods::group_members_for_pod;
 use operator_core::labels;
-use operator_core::lists::distinct;
-use operator_core::selection::Selectors;
+use operator_core::lists::sorted_unique;
+use operator_core::selection::SelectorIndex;
 use operator_core::sharing::GroupKey;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::error::{ClusterError, is_forbidden, words};
-use super::key_servers::KeyServers;
-use super::table::{Column, items, span};
+use super::error::{ClusterError, describe_api_error, is_forbidden};
+use super::key_servers::KeyServerClients;
+use super::table::{Column, array_items, format_duration};
 use super::{member, reference};
 
-pub use key_server_list::{KEY_SERVERS, key_server_rows, key_server_rows_for};
+pub use key_server_list::{KEY_SERVER_COLUMNS, key_server_rows, key_server_rows_for};
 
 /// The annotation in which `kubectl apply` stores a copy of the object.
-pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub(super) const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-pub const GROUPS: &[Column] = &[
+pub const GROUP_COLUMNS: &[Column] = &[
     Column::new("NAMESPACE", "/metadata/namespace"),
     Column::new("NAME", "/metadata/name"),
     Column::new("ID", "/spec/groupID"),
@@ -43,7 +43,7 @@ pub const GROUPS: &[Column] = &[
     Column::wide("SIGNING-KEY", "/status/signingKey/fingerprint"),
 ];
 
-pub const MEMBERS: &[Column] = &[
+pub const MEMBER_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("IDENTITY", "/identity"),
     Column::new("ADDRESS", "/address"),
@@ -56,13 +56,13 @@ pub const MEMBERS: &[Column] = &[
     Column::wide("REGISTRATION-ID", "/registrationId"),
 ];
 
-pub const EVICTED: &[Column] = &[
+pub const EVICTED_MEMBER_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("IDENTITY", "/identity"),
     Column::wide("EXACT", "/exact"),
 ];
 
-pub const KEYS: &[Column] = &[
+pub const TRAFFIC_KEY_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("ASSOCIATION", "/securityAssociation"),
     Column::new("IP", "/addressFamily"),
@@ -74,32 +74,32 @@ pub const KEYS: &[Column] = &[
 ];
 
 /// Converts an object to JSON. Serialization cannot fail for objects that came from the API server.
-pub(crate) fn value(object: &impl Serialize) -> Value {
+pub(crate) fn to_json(object: &impl Serialize) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
 /// Returns the status of an object's condition, or `Unknown` if the condition is not set yet.
-pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
-    let found = items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
+pub fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
+    let found = array_items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
     found
         .and_then(|it| it["status"].as_str())
         .unwrap_or("Unknown")
 }
 
 /// Fetches a group by name. Fails with a usage error if the group does not exist.
-pub async fn group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
-    let otherwise = "`kubectl getvpn groups -A` lists all groups";
-    reference::object(connection, "group", name, otherwise).await
+pub async fn get_group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
+    let fallback_hint = "`kubectl getvpn groups -A` lists all groups";
+    reference::get_object(connection, "group", name, fallback_hint).await
 }
 
 /// Fetches the named group with [`get_group`], or lists all groups in the connection's scope if
 /// `name` is `None`.
-pub async fn groups(
+pub async fn list_groups(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<GetVpnGroup>, ClusterError> {
     match name {
-        Some(name) => Ok(vec![group(connection, name).await?]),
+        Some(name) => Ok(vec![get_group(connection, name).await?]),
         None => connection.list(None, "list groups").await,
     }
 }
@@ -113,21 +113,21 @@ pub async fn group_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let groups = groups(connection, name).await?;
+    let groups = list_groups(connection, name).await?;
     let members = match name.and(groups.first()) {
-        Some(group) => Some(member_reports(connection, group).await),
+        Some(group) => Some(group_member_conditions(connection, group).await),
         None => None,
     };
     Ok(groups
         .iter()
         .map(|group| {
-            let mut row = value(group);
+            let mut row = to_json(group);
             match &members {
                 Some(Ok(members)) => row["groupMembers"] = members.clone(),
-                Some(Err(error)) => row["groupMembersError"] = words(error).into(),
+                Some(Err(error)) => row["groupMembersError"] = describe_api_error(error).into(),
                 None => {}
             }
-            row["ready"] = condition(&row, "Ready").into();
+            row["ready"] = condition_status(&row, "Ready").into();
             let ids = group.status.as_ref();
             let ids = ids.and_then(|status| status.sender_ids.as_ref());
             row["senderIDsLeft"] = ids.map(|ids| ids.capacity.saturating_sub(ids.used)).into();
@@ -138,13 +138,13 @@ pub async fn group_rows(
 
 /// Removes the computed and server-populated fields that `kubectl apply` would reject.
 pub fn strip_for_apply(group: &mut Value) {
-    const OURS: [&str; 4] = [
+    const COMPUTED_FIELDS: [&str; 4] = [
         "ready",
         "senderIDsLeft",
         "groupMembers",
         "groupMembersError",
     ];
-    const ADDED: [&str; 6] = [
+    const SERVER_METADATA_FIELDS: [&str; 6] = [
         "creationTimestamp",
         "generation",
         "managedFields",
@@ -152,9 +152,9 @@ pub fn strip_for_apply(group: &mut Value) {
         "selfLink",
         "uid",
     ];
-    remove(group, "", &OURS);
-    remove(group, "/metadata", &ADDED);
-    remove(group, "/metadata/annotations", &[LAST_APPLIED]);
+    remove_fields(group, "", &COMPUTED_FIELDS);
+    remove_fields(group, "/metadata", &SERVER_METADATA_FIELDS);
+    remove_fields(group, "/metadata/annotations", &[LAST_APPLIED_ANNOTATION]);
 }
 
 /// Returns a single object if a group was requested by name, and a `List` otherwise, as
@@ -167,7 +167,7 @@ pub fn object_or_list(rows: &[Value], named: bool) -> Value {
 }
 
 /// Removes the named fields from the JSON object at `pointer`, if that object exists.
-pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
+pub(super) fn remove_fields(object: &mut Value, pointer: &str, names: &[&str]) {
     if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
         fields.retain(|name, _| !names.contains(&name.as_str()));
     }
@@ -175,23 +175,31 @@ pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
 
 /// Returns the conditions of a group's GroupMembers. GroupMembers in other namespaces are named
 /// `NAMESPACE/NAME`, and are skipped with a note if the user may not read them.
-async fn member_reports(connection: &Connection, group: &GetVpnGroup) -> kube::Result<Value> {
-    let (key, mut reports) = (GroupKey::of(group), Vec::new());
+async fn group_member_conditions(
+    connection: &Connection,
+    group: &GetVpnGroup,
+) -> kube::Result<Value> {
+    let (key, mut reports) = (GroupKey::from_group(group), Vec::new());
     let shared = group.status.iter().flat_map(|it| &it.namespaces).flatten();
-    for namespace in distinct(shared.chain([&connection.namespace])) {
-        let api = connection.within(namespace).named::<GroupMember>();
+    for namespace in sorted_unique(shared.chain([&connection.namespace])) {
+        let api = connection
+            .with_namespace(namespace)
+            .namespaced_api::<GroupMember>();
         let members = match api.list(&ListParams::default()).await {
             Err(error) if is_forbidden(&error) && *namespace != connection.namespace => {
-                runtime::complain!("note: skipping namespace {namespace}: {}", words(&error));
+                runtime::print_error!(
+                    "note: skipping namespace {namespace}: {}",
+                    describe_api_error(&error)
+                );
                 continue;
             }
             result => result?,
         };
-        for object in members.iter().filter(|it| GroupKey::of_member(it) == key) {
+        for object in members.iter().filter(|it| GroupKey::from_member(it) == key) {
             let conditions = object.status.as_ref().map(|status| &status.conditions);
             reports.push(json!({
                 "kind": "GroupMember",
-                "metadata": {"name": member::name(connection, object)},
+                "metadata": {"name": member::relative_name(connection, object)},
                 "status": {"conditions": conditions},
             }));
         }
@@ -208,10 +216,10 @@ pub async fn member_rows(
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
     let now_unix_ms = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
-    let ask = async |client: &Client, group: &str| client.members(group).await;
-    rows(connection, name, ask, |row, member| {
+    let query = async |client: &Client, group: &str| client.members(group).await;
+    query_rows(connection, name, query, |row, member| {
         let registered = now_unix_ms.saturating_sub(member.registered_unix_ms);
-        row["registeredFor"] = span(registered).into();
+        row["registeredFor"] = format_duration(registered).into();
     })
     .await
 }
@@ -221,8 +229,8 @@ pub async fn evicted_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let ask = async |client: &Client, group: &str| client.evicted(group).await;
-    rows(connection, name, ask, |_, _| {}).await
+    let query = async |client: &Client, group: &str| client.evicted(group).await;
+    query_rows(connection, name, query, |_, _| {}).await
 }
 
 /// Returns one row per traffic key, without key material.
@@ -230,45 +238,50 @@ pub async fn key_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let ask = async |client: &Client, group: &str| Ok(client.group(group).await?.traffic_keys);
-    rows(connection, name, ask, |row, key| {
-        row["activatesIn"] = span(key.activates_in_ms).into();
-        row["lifetimeLeft"] = span(key.lifetime_left_ms).into();
+    let query = async |client: &Client, group: &str| Ok(client.group(group).await?.traffic_keys);
+    query_rows(connection, name, query, |row, key| {
+        row["activatesIn"] = format_duration(key.activates_in_ms).into();
+        row["lifetimeLeft"] = format_duration(key.lifetime_left_ms).into();
     })
     .await
 }
 
 /// Runs `query` against each group's key servers and returns the results as rows tagged with the
 /// group. `extend_row` adds computed fields to each row.
-async fn rows<T: Serialize>(
+async fn query_rows<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
-    ask: impl AsyncFn(&Client, &str) -> Result<Vec<T>, ClientError>,
-    complete: impl Fn(&mut Value, &T),
+    query: impl AsyncFn(&Client, &str) -> Result<Vec<T>, ClientError>,
+    extend_row: impl Fn(&mut Value, &T),
 ) -> Result<Vec<Value>, ClusterError> {
     let mut rows = Vec::new();
-    for group in groups(connection, name).await? {
+    for group in list_groups(connection, name).await? {
         if name.is_none() && group.spec.external_key_servers.is_some() {
             continue;
         }
-        let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
-        let answer = match KeyServers::of(&connection.within(&space), &group).await {
-            Ok(servers) => servers.ask(async |client| ask(client, &own).await).await,
-            Err(error) => Err(error),
-        };
-        let listed = match answer {
+        let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
+        let response =
+            match KeyServerClients::connect(&connection.with_namespace(&namespace), &group).await {
+                Ok(servers) => {
+                    servers
+                        .request(async |client| query(client, &group_name).await)
+                        .await
+                }
+                Err(error) => Err(error),
+            };
+        let listed = match response {
             Ok(listed) => listed,
             Err(error) if name.is_some() => return Err(error),
             Err(error) => {
-                rows.push(json!({"group": own, "namespace": space, "error": error.to_string()}));
+                rows.push(json!({"group": group_name, "namespace": namespace, "error": error.to_string()}));
                 continue;
             }
         };
         for item in listed {
-            let mut row = value(&item);
-            row["group"] = own.clone().into();
-            row["namespace"] = space.clone().into();
-            complete(&mut row, &item);
+            let mut row = to_json(&item);
+            row["group"] = group_name.clone().into();
+            row["namespace"] = namespace.clone().into();
+            extend_row(&mut row, &item);
             rows.push(row);
         }
     }
@@ -281,13 +294,13 @@ pub async fn member_pods(
     connection: &Connection,
     group: &GetVpnGroup,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
-    let key = GroupKey::of(group);
-    let mut pods = member_pods_in(&connection.here(), key).await?;
+    let key = GroupKey::from_group(group);
+    let mut pods = member_pods_in_namespace(&connection.with_current_namespace(), key).await?;
     let namespaces = group.status.iter().flat_map(|it| &it.namespaces).flatten();
     for namespace in namespaces.filter(|it| *it != key.namespace) {
-        match member_pods_in(&connection.within(namespace), key).await {
+        match member_pods_in_namespace(&connection.with_namespace(namespace), key).await {
             Err(error) if error.is_forbidden() => {
-                runtime::complain!("note: skipping namespace {namespace}: {error}");
+                runtime::print_error!("note: skipping namespace {namespace}: {error}");
             }
             found => pods.extend(found?),
         }
@@ -295,17 +308,20 @@ pub async fn member_pods(
     Ok(pods)
 }
 
-async fn member_pods_in(
-    here: &Connection,
+async fn member_pods_in_namespace(
+    connection: &Connection,
     group: GroupKey<'_>,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
-    let members: Vec<GroupMember> = here.list(None, "list GroupMembers").await?;
-    let all = Selectors::new(&members);
-    let of_group = |member: &&GroupMember| GroupKey::of_member(member) == group;
+    let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
+    let selectors = SelectorIndex::new(&members);
+    let in_group = |member: &&GroupMember| GroupKey::from_member(member) == group;
     let selector = format!("{}={}", labels::ROLE, labels::MEMBER);
-    let pods = here.list(Some(&selector), "list pods with a sidecar");
+    let pods = connection.list(Some(&selector), "list pods with a sidecar");
     let with_member = |pod: Pod| {
-        let member = concerned(&pod, &all).into_iter().find(of_group)?.clone();
+        let member = group_members_for_pod(&pod, &selectors)
+            .into_iter()
+            .find(in_group)?
+            .clone();
         Some((pod, member))
     };
     Ok(pods.await?.into_iter().filter_map(with_member).collect())

@@ -12,27 +12,27 @@ use super::error::ClusterError;
 
 /// The state of a new signing key on one key server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Held {
-    Signs,
+pub enum SigningKeyState {
+    Active,
     /// The key is stored, and becomes active once every member has the public key.
-    Follows,
+    Staged,
     /// The key has not been replicated to this key server yet.
-    NotYet,
-    NoAnswer(String),
+    Missing,
+    Unreachable(String),
 }
 
-impl fmt::Display for Held {
+impl fmt::Display for SigningKeyState {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Signs => formatter.write_str("has the key and signs with it"),
-            Self::Follows => formatter.write_str(
+            Self::Active => formatter.write_str("has the key and signs with it"),
+            Self::Staged => formatter.write_str(
                 "has the key and will sign with it once every member has the public key",
             ),
-            Self::NotYet => formatter.write_str("does not have the key yet"),
-            Self::NoAnswer(why) => {
+            Self::Missing => formatter.write_str("does not have the key yet"),
+            Self::Unreachable(reason) => {
                 write!(
                     formatter,
-                    "{why}; will receive the key when it is back online"
+                    "{reason}; will receive the key when it is back online"
                 )
             }
         }
@@ -44,40 +44,41 @@ impl fmt::Display for Held {
 /// `responses` comes from
 /// [`KeyServerClients::statuses`](super::key_servers::KeyServerClients::statuses). Key servers that
 /// are not running are found in the other servers' peer lists.
-pub fn results(
+pub fn states_by_server(
     group: &str,
     fingerprint: &str,
-    answers: &[(String, Result<ServerStatus, ClusterError>)],
-) -> BTreeMap<String, Held> {
-    let statuses = answers
+    responses: &[(String, Result<ServerStatus, ClusterError>)],
+) -> BTreeMap<String, SigningKeyState> {
+    let statuses = responses
         .iter()
-        .filter_map(|(_, answer)| answer.as_ref().ok());
-    let mut results: BTreeMap<String, Held> = statuses
+        .filter_map(|(_, response)| response.as_ref().ok());
+    let mut results: BTreeMap<String, SigningKeyState> = statuses
         .flat_map(|status| &status.peers)
         .map(|peer| {
-            let why = "not running".to_owned();
-            (peer.name.clone(), Held::NoAnswer(why))
+            let reason = "not running".to_owned();
+            (peer.name.clone(), SigningKeyState::Unreachable(reason))
         })
         .collect();
-    for (name, answer) in answers {
-        let held = match answer {
+    for (name, response) in responses {
+        let state = match response {
             Ok(status) => {
                 let mut groups = status.groups.iter();
-                held(groups.find(|it| it.name == group), fingerprint)
+                key_state(groups.find(|it| it.name == group), fingerprint)
             }
-            Err(error) => Held::NoAnswer(error.to_string()),
+            Err(error) => SigningKeyState::Unreachable(error.to_string()),
         };
-        results.insert(name.clone(), held);
+        results.insert(name.clone(), state);
     }
     results
 }
 
-fn held(group: Option<&GroupStatus>, fingerprint: &str) -> Held {
-    let is = |key: Option<&SigningKeyStatus>| key.is_some_and(|key| key.fingerprint == fingerprint);
+fn key_state(group: Option<&GroupStatus>, fingerprint: &str) -> SigningKeyState {
+    let is_new_key =
+        |key: Option<&SigningKeyStatus>| key.is_some_and(|key| key.fingerprint == fingerprint);
     match group {
-        Some(group) if is(group.signing_key.as_ref()) => Held::Signs,
-        Some(group) if is(group.next_signing_key.as_ref()) => Held::Follows,
-        _ => Held::NotYet,
+        Some(group) if is_new_key(group.signing_key.as_ref()) => SigningKeyState::Active,
+        Some(group) if is_new_key(group.next_signing_key.as_ref()) => SigningKeyState::Staged,
+        _ => SigningKeyState::Missing,
     }
 }
 
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn answer(signing: &str, next: Option<&str>) -> Result<ServerStatus, ClusterError> {
+    fn server_status(signing: &str, next: Option<&str>) -> Result<ServerStatus, ClusterError> {
         let key = |fingerprint: &str| json!({"label": "wan", "algorithm": "Ed25519", "fingerprint": fingerprint});
         let peer = |name: &str| json!({"name": name, "address": "", "priority": 1, "voter": true, "primary": false});
         let peers = ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"].map(peer);
@@ -103,26 +104,26 @@ mod tests {
     }
 
     #[test]
-    fn every_key_server_has_a_result_also_one_that_is_away() {
-        let away = ClusterError::Usage("timed out".to_owned());
-        let answers = [
-            ("ks-0", answer("new", None)),
-            ("ks-1", answer("old", Some("new"))),
-            ("ks-2", answer("old", None)),
-            ("ks-3", Err(away)),
+    fn reports_state_for_every_key_server_including_unreachable() {
+        let timeout = ClusterError::Usage("timed out".to_owned());
+        let responses = [
+            ("ks-0", server_status("new", None)),
+            ("ks-1", server_status("old", Some("new"))),
+            ("ks-2", server_status("old", None)),
+            ("ks-3", Err(timeout)),
         ]
-        .map(|(name, answer)| (name.to_owned(), answer));
-        let results = results("wan", "new", &answers);
-        let held: Vec<Held> = results.into_values().collect();
-        let silent = |why: &str| Held::NoAnswer(why.to_owned());
+        .map(|(name, response)| (name.to_owned(), response));
+        let results = states_by_server("wan", "new", &responses);
+        let states: Vec<SigningKeyState> = results.into_values().collect();
+        let unreachable = |reason: &str| SigningKeyState::Unreachable(reason.to_owned());
         assert_eq!(
-            held,
+            states,
             [
-                Held::Signs,
-                Held::Follows,
-                Held::NotYet,
-                silent("timed out"),
-                silent("not running")
+                SigningKeyState::Active,
+                SigningKeyState::Staged,
+                SigningKeyState::Missing,
+                unreachable("timed out"),
+                unreachable("not running")
             ]
         );
     }

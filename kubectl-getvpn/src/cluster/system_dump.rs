@@ -13,16 +13,17 @@ use operator_core::labels;
 use serde_json::Value;
 
 use super::error::ClusterError;
-use super::resources::{LAST_APPLIED, remove};
+use super::resources::{LAST_APPLIED_ANNOTATION, remove_fields};
 
 /// Label selector for the operator's pods, matching the Helm chart.
-pub const OPERATOR: &str = "app.kubernetes.io/name=getvpn,app.kubernetes.io/component=operator";
+pub const OPERATOR_SELECTOR: &str =
+    "app.kubernetes.io/name=getvpn,app.kubernetes.io/component=operator";
 /// Placeholder for redacted values.
-const LEFT_OUT: &str = "(left out)";
+const REDACTED: &str = "(left out)";
 /// Names of getvpn's containers, whose command lines contain no secrets.
-const OURS: [&str; 2] = [crds::pod::CONTAINER, key_server::CONTAINER];
+const GETVPN_CONTAINERS: [&str; 2] = [crds::pod::CONTAINER, key_server::CONTAINER];
 /// Container fields that may contain commands, passwords or HTTP headers.
-const COMMANDS: [&str; 6] = [
+const SENSITIVE_CONTAINER_FIELDS: [&str; 6] = [
     "command",
     "args",
     "lifecycle",
@@ -51,8 +52,8 @@ impl<W: Write> SystemDump<W> {
         }
     }
 
-    pub fn text(&mut self, name: &str, text: &str) -> std::io::Result<()> {
-        let text = without_keys(text);
+    pub fn add_text(&mut self, name: &str, text: &str) -> std::io::Result<()> {
+        let text = redact_private_keys(text);
         let mut header = tar::Header::new_gnu();
         header.set_size(u64::try_from(text.len()).unwrap_or(u64::MAX));
         header.set_mode(0o600);
@@ -63,22 +64,22 @@ impl<W: Write> SystemDump<W> {
     }
 
     /// Redacts `objects` and adds them to the archive as a YAML file.
-    pub fn objects(&mut self, name: &str, objects: &[Value]) -> std::io::Result<()> {
-        let shown: Vec<Value> = objects.iter().map(redacted).collect();
-        let text = serde_saphyr::to_string(&shown).unwrap_or_default();
-        self.text(&format!("{name}.yaml"), &text)
+    pub fn add_objects(&mut self, name: &str, objects: &[Value]) -> std::io::Result<()> {
+        let sanitized: Vec<Value> = objects.iter().map(redact_object).collect();
+        let text = serde_saphyr::to_string(&sanitized).unwrap_or_default();
+        self.add_text(&format!("{name}.yaml"), &text)
     }
 
     /// Adds `objects` as YAML, or else the read error as text, so that unreadable objects are not
     /// mistaken for missing objects.
-    pub fn objects_or_reason(
+    pub fn add_objects_or_error(
         &mut self,
         name: &str,
         objects: &Result<Vec<Value>, ClusterError>,
     ) -> std::io::Result<()> {
         match objects {
-            Ok(objects) => self.objects(name, objects),
-            Err(error) => self.text(&format!("{name}.txt"), &format!("{error}\n")),
+            Ok(objects) => self.add_objects(name, objects),
+            Err(error) => self.add_text(&format!("{name}.txt"), &format!("{error}\n")),
         }
     }
 
@@ -90,7 +91,7 @@ impl<W: Write> SystemDump<W> {
 }
 
 /// Returns the name of the pod's getvpn container, whose log is collected.
-pub fn container(pod: &Value) -> &'static str {
+pub fn getvpn_container(pod: &Value) -> &'static str {
     match pod["metadata"]["labels"][labels::ROLE].as_str() {
         Some(labels::MEMBER) => crds::pod::CONTAINER,
         Some(labels::KEY_SERVER) => key_server::CONTAINER,
@@ -99,10 +100,14 @@ pub fn container(pod: &Value) -> &'static str {
 }
 
 /// Returns a copy of `object` without bulky or potentially secret fields.
-pub fn redacted(object: &Value) -> Value {
+pub fn redact_object(object: &Value) -> Value {
     let mut object = object.clone();
-    remove(&mut object["metadata"], "", &["managedFields"]);
-    remove(&mut object, "/metadata/annotations", &[LAST_APPLIED]);
+    remove_fields(&mut object["metadata"], "", &["managedFields"]);
+    remove_fields(
+        &mut object,
+        "/metadata/annotations",
+        &[LAST_APPLIED_ANNOTATION],
+    );
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         let containers = object["spec"][list].as_array_mut();
         for container in containers.into_iter().flatten() {
@@ -110,13 +115,16 @@ pub fn redacted(object: &Value) -> Value {
             for variable in variables.into_iter().flatten() {
                 // Redact only literal values; `valueFrom` references are not secret.
                 if variable.get("value").is_some() {
-                    variable["value"] = LEFT_OUT.into();
+                    variable["value"] = REDACTED.into();
                 }
             }
-            if !OURS.iter().any(|ours| container["name"] == *ours) {
-                for field in COMMANDS {
-                    if let Some(said) = container.get_mut(field) {
-                        *said = LEFT_OUT.into();
+            if !GETVPN_CONTAINERS
+                .iter()
+                .any(|name| container["name"] == *name)
+            {
+                for field in SENSITIVE_CONTAINER_FIELDS {
+                    if let Some(value) = container.get_mut(field) {
+                        *value = REDACTED.into();
                     }
                 }
             }
@@ -126,26 +134,26 @@ pub fn redacted(object: &Value) -> Value {
 }
 
 /// Replaces each PEM private key block in `text` with a placeholder.
-pub fn without_keys(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+pub fn redact_private_keys(text: &str) -> String {
+    let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("-----BEGIN ") {
-        shown.push_str(before);
+        redacted.push_str(before);
         let (label, body) = after.split_once("-----").unwrap_or((after, ""));
         if !label.contains("PRIVATE KEY") {
-            shown.push_str("-----BEGIN ");
+            redacted.push_str("-----BEGIN ");
             rest = after;
             continue;
         }
-        shown.push_str(LEFT_OUT);
+        redacted.push_str(REDACTED);
         // If the END line is missing, redact the rest of the text.
         rest = body
             .split_once("-----END ")
             .and_then(|(_, end)| end.split_once("-----"))
             .map_or("", |(_, rest)| rest);
     }
-    shown.push_str(rest);
-    shown
+    redacted.push_str(rest);
+    redacted
 }
 
 #[cfg(test)]
@@ -154,38 +162,41 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn private_keys_are_struck_out_and_certificates_stay() {
+    fn redacts_private_keys_but_not_certificates() {
         let text = "a -----BEGIN CERTIFICATE-----\nAA\n-----END CERTIFICATE-----\nb -----BEGIN EC PRIVATE KEY-----\nSECRET\n-----END EC PRIVATE KEY----- c";
-        let shown = without_keys(text);
-        assert!(!shown.contains("SECRET"), "{shown}");
-        assert!(shown.contains("-----BEGIN CERTIFICATE-----\nAA"), "{shown}");
-        assert!(shown.ends_with(" c"), "{shown}");
+        let redacted = redact_private_keys(text);
+        assert!(!redacted.contains("SECRET"), "{redacted}");
+        assert!(
+            redacted.contains("-----BEGIN CERTIFICATE-----\nAA"),
+            "{redacted}"
+        );
+        assert!(redacted.ends_with(" c"), "{redacted}");
     }
 
     #[test]
-    fn a_key_without_an_end_hides_what_follows() {
-        let shown = without_keys("x -----BEGIN PRIVATE KEY-----\nSECRET");
-        assert_eq!(shown, format!("x {LEFT_OUT}"));
+    fn unterminated_key_redacts_rest_of_text() {
+        let redacted = redact_private_keys("x -----BEGIN PRIVATE KEY-----\nSECRET");
+        assert_eq!(redacted, format!("x {REDACTED}"));
     }
 
     #[test]
-    fn values_of_the_environment_are_left_out_and_their_sources_stay() {
+    fn redacts_env_values_but_not_value_sources() {
         let pod = json!({
             "metadata": {"name": "a", "managedFields": [1], "annotations": {"kubectl.kubernetes.io/last-applied-configuration": "x", "b": "c"}},
             "spec": {"containers": [{"env": [{"name": "P", "value": "hunter2"}, {"name": "Q", "valueFrom": {"secretKeyRef": {"name": "s"}}}]}]},
         });
-        let shown = redacted(&pod);
-        assert!(!shown.to_string().contains("hunter2"), "{shown}");
-        assert_eq!(shown["metadata"]["annotations"], json!({"b": "c"}));
-        assert!(shown["metadata"]["managedFields"].is_null());
+        let sanitized = redact_object(&pod);
+        assert!(!sanitized.to_string().contains("hunter2"), "{sanitized}");
+        assert_eq!(sanitized["metadata"]["annotations"], json!({"b": "c"}));
+        assert!(sanitized["metadata"]["managedFields"].is_null());
         assert_eq!(
-            shown["spec"]["containers"][0]["env"][1]["valueFrom"]["secretKeyRef"]["name"],
+            sanitized["spec"]["containers"][0]["env"][1]["valueFrom"]["secretKeyRef"]["name"],
             "s"
         );
     }
 
     #[test]
-    fn what_other_containers_run_is_left_out_and_ours_stays() {
+    fn redacts_commands_of_third_party_containers_only() {
         let pod = json!({"spec": {
             "initContainers": [{"name": "getvpn", "args": ["pod"]}],
             "containers": [{
@@ -195,34 +206,37 @@ mod tests {
                 "readinessProbe": {"exec": {"command": ["redis-cli", "-a", "hunter2", "ping"]}},
             }],
         }});
-        let shown = redacted(&pod);
-        assert!(!shown.to_string().contains("hunter2"), "{shown}");
-        assert_eq!(shown["spec"]["containers"][0]["image"], "redis");
-        assert_eq!(shown["spec"]["initContainers"][0]["args"], json!(["pod"]));
+        let sanitized = redact_object(&pod);
+        assert!(!sanitized.to_string().contains("hunter2"), "{sanitized}");
+        assert_eq!(sanitized["spec"]["containers"][0]["image"], "redis");
+        assert_eq!(
+            sanitized["spec"]["initContainers"][0]["args"],
+            json!(["pod"])
+        );
     }
 
     #[test]
-    fn the_operator_is_found_by_what_the_chart_calls_it() {
+    fn operator_labels_and_container_name_match_chart() {
         let labels = include_str!("../../../charts/getvpn/templates/_helpers.tpl");
-        for label in OPERATOR.split(',') {
+        for label in OPERATOR_SELECTOR.split(',') {
             let label = label.replace('=', ": ");
             assert!(labels.contains(&label), "{label}");
         }
         let deployment = include_str!("../../../charts/getvpn/templates/operator/deployment.yaml");
         let pod = json!({"metadata": {"labels": {"app.kubernetes.io/component": "operator"}}});
-        let container = format!("- name: {}\n", container(&pod));
+        let container = format!("- name: {}\n", getvpn_container(&pod));
         assert!(deployment.contains(&container), "{container}");
     }
 
     #[test]
-    fn an_archive_holds_its_files_in_one_directory_and_says_what_could_not_be_read() {
+    fn archive_uses_one_directory_and_records_read_errors() {
         let mut out = Vec::new();
         let mut dump = SystemDump::new(&mut out, "dump", 1_700_000_000);
-        dump.text("a.log", "line\n").expect("written");
-        dump.objects("groups", &[json!({"kind": "GetVpnGroup"})])
+        dump.add_text("a.log", "line\n").expect("written");
+        dump.add_objects("groups", &[json!({"kind": "GetVpnGroup"})])
             .expect("written");
         let forbidden = Err(ClusterError::Usage("forbidden".to_owned()));
-        dump.objects_or_reason("operator", &forbidden)
+        dump.add_objects_or_error("operator", &forbidden)
             .expect("written");
         assert_eq!(dump.finish().expect("ended"), 3);
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(out.as_slice()));

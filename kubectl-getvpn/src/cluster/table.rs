@@ -9,7 +9,7 @@ use tabwriter::TabWriter;
 
 /// Output format selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// A table
     #[default]
     Table,
@@ -23,21 +23,21 @@ pub enum Output {
     Name,
 }
 
-impl Output {
+impl OutputFormat {
     pub const fn is_table(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
 
     /// Returns whether the format is JSON or YAML, which include every field.
-    pub const fn is_whole(self) -> bool {
+    pub const fn is_structured(self) -> bool {
         matches!(self, Self::Json | Self::Yaml)
     }
 }
 
 /// Serializes `value` as JSON if `output` is JSON, and as YAML otherwise.
-pub fn whole(output: Output, value: &impl Serialize) -> String {
+pub fn render_structured(output: OutputFormat, value: &impl Serialize) -> String {
     match output {
-        Output::Json => format!("{:#}\n", serde_json::to_value(value).unwrap_or_default()),
+        OutputFormat::Json => format!("{:#}\n", serde_json::to_value(value).unwrap_or_default()),
         _ => serde_saphyr::to_string(value).unwrap_or_default(),
     }
 }
@@ -73,35 +73,40 @@ impl Column {
 }
 
 /// Prepends a `NAMESPACE` column if there is none, because names are ambiguous across namespaces.
-pub fn with_namespace(columns: &[Column]) -> Vec<Column> {
+pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
     const NAMESPACE: Column = Column::new("NAMESPACE", "/namespace");
-    let there = columns
+    let present = columns
         .iter()
         .any(|column| column.heading == NAMESPACE.heading);
-    let first = (!there).then_some(NAMESPACE);
+    let first = (!present).then_some(NAMESPACE);
     first.into_iter().chain(columns.iter().copied()).collect()
 }
 
 /// Renders `objects` in the given format. JSON and YAML ignore `columns` and include every field.
-pub fn render(output: Output, objects: &[Value], columns: &[Column]) -> String {
+pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> String {
     match output {
-        Output::Json | Output::Yaml => whole(output, &objects),
-        Output::Name => objects.iter().filter_map(name).collect(),
-        Output::Table | Output::Wide => {
+        OutputFormat::Json | OutputFormat::Yaml => render_structured(output, &objects),
+        OutputFormat::Name => objects.iter().filter_map(name_line).collect(),
+        OutputFormat::Table | OutputFormat::Wide => {
             let shown: Vec<&Column> = columns
                 .iter()
-                .filter(|column| !column.wide || output == Output::Wide)
+                .filter(|column| !column.wide || output == OutputFormat::Wide)
                 .collect();
             let headings = shown.iter().map(|it| it.heading.to_owned()).collect();
-            let cells = |object| shown.iter().map(|it| cell(object, it.pointer)).collect();
-            aligned(std::iter::once(headings).chain(objects.iter().map(cells)))
+            let cells = |object| {
+                shown
+                    .iter()
+                    .map(|it| format_cell(object, it.pointer))
+                    .collect()
+            };
+            align_columns(std::iter::once(headings).chain(objects.iter().map(cells)))
         }
     }
 }
 
 /// Returns a row's `-o name` line: `KIND.GROUP/NAME` for a Kubernetes object, or else the row's
 /// name, identity or SPI.
-fn name(object: &Value) -> Option<String> {
+fn name_line(object: &Value) -> Option<String> {
     if let (Some(kind), Some(version)) = (object["kind"].as_str(), object["apiVersion"].as_str()) {
         let group = version.split_once('/').map(|(group, _)| group);
         let group = group.map(|group| format!(".{group}")).unwrap_or_default();
@@ -110,24 +115,26 @@ fn name(object: &Value) -> Option<String> {
     }
     let name = ["name", "identity", "spi"].iter();
     let name = name.map(|key| &object[*key]).find(|it| !it.is_null())?;
-    Some(format!("{}\n", cell(name, "")))
+    Some(format!("{}\n", format_cell(name, "")))
 }
 
 /// Formats a table cell. Empty values become `-`, and lists are joined with commas.
-fn cell(object: &Value, pointer: &str) -> String {
+fn format_cell(object: &Value, pointer: &str) -> String {
     match object.pointer(pointer) {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
         // Collapse whitespace, because tabs and newlines would break the table layout.
         Some(Value::String(text)) => text.split_whitespace().collect::<Vec<_>>().join(" "),
         Some(Value::Array(items)) if items.is_empty() => "-".to_owned(),
-        Some(Value::Array(items)) => Vec::from_iter(items.iter().map(|it| cell(it, ""))).join(","),
+        Some(Value::Array(items)) => {
+            Vec::from_iter(items.iter().map(|it| format_cell(it, ""))).join(",")
+        }
         Some(other) => other.to_string(),
     }
 }
 
 /// Formats rows as text with aligned columns.
-pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub fn align_columns(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let text: String = rows.into_iter().map(|row| row.join("\t") + "\n").collect();
     let mut writer = TabWriter::new(Vec::new()).padding(2);
     // Writing to memory cannot fail.
@@ -136,18 +143,18 @@ pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
 }
 
 /// Formats a heading followed by indented, aligned name-value lines.
-pub fn page(heading: &str, lines: &[(&str, String)]) -> String {
+pub fn render_section(heading: &str, lines: &[(&str, String)]) -> String {
     let row = |(name, value): &(&str, String)| vec![format!("  {name}"), value.clone()];
-    format!("{heading}\n{}", aligned(lines.iter().map(row)))
+    format!("{heading}\n{}", align_columns(lines.iter().map(row)))
 }
 
 /// Iterates over a JSON array. Yields nothing if `value` is not an array.
-pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
+pub fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 /// Formats a JSON value for display: strings without quotes, and null as `-`.
-pub fn text(value: &Value) -> String {
+pub fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -156,13 +163,13 @@ pub fn text(value: &Value) -> String {
 }
 
 /// Formats the time elapsed since `time` with [`format_duration`].
-pub fn age(time: &Time) -> String {
+pub fn format_age(time: &Time) -> String {
     let then = u64::try_from(time.0.as_second()).unwrap_or(0);
-    span(runtime::clock::since_epoch().as_secs().saturating_sub(then) * 1000)
+    format_duration(runtime::clock::since_epoch().as_secs().saturating_sub(then) * 1000)
 }
 
 /// Formats a duration using its two largest units, such as `2h5m` or `3d4h`.
-pub fn span(milliseconds: u64) -> String {
+pub fn format_duration(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match (days, hours, minutes) {
@@ -189,38 +196,44 @@ mod tests {
             json!({"name": "a", "numbers": [1, 2]}),
             json!({"name": "bb"}),
         ];
-        assert_eq!(render(Output::Table, &objects, COLUMNS), "NAME\na\nbb\n");
         assert_eq!(
-            render(Output::Wide, &objects, COLUMNS),
+            render(OutputFormat::Table, &objects, COLUMNS),
+            "NAME\na\nbb\n"
+        );
+        assert_eq!(
+            render(OutputFormat::Wide, &objects, COLUMNS),
             "NAME  NUMBERS\na     1,2\nbb    -\n"
         );
     }
 
     #[test]
-    fn a_list_over_all_namespaces_names_them_once() {
+    fn namespace_column_is_added_once() {
         let objects = [json!({"name": "a", "namespace": "wan"})];
-        let columns = with_namespace(COLUMNS);
+        let columns = with_namespace_column(COLUMNS);
         let table = "NAMESPACE  NAME\nwan        a\n";
-        assert_eq!(render(Output::Table, &objects, &columns), table);
-        assert_eq!(with_namespace(&columns).len(), columns.len());
+        assert_eq!(render(OutputFormat::Table, &objects, &columns), table);
+        assert_eq!(with_namespace_column(&columns).len(), columns.len());
     }
 
     #[test]
-    fn text_with_line_ends_stays_one_cell() {
+    fn newlines_and_tabs_stay_in_one_cell() {
         let objects = [json!({"name": "a\tb\nc"})];
-        assert_eq!(render(Output::Table, &objects, COLUMNS), "NAME\na b c\n");
+        assert_eq!(
+            render(OutputFormat::Table, &objects, COLUMNS),
+            "NAME\na b c\n"
+        );
     }
 
     #[test]
-    fn json_holds_objects_whole() {
+    fn json_includes_all_fields() {
         let objects = [json!({"name": "a", "more": true})];
-        let text = render(Output::Json, &objects, COLUMNS);
+        let text = render(OutputFormat::Json, &objects, COLUMNS);
         let read: Vec<Value> = serde_json::from_str(&text).expect("JSON");
         assert_eq!(read, objects);
     }
 
     #[test]
-    fn names_alone_are_written_as_kubectl_takes_them() {
+    fn name_output_matches_kubectl() {
         let objects = [
             json!({"apiVersion": "getvpn.dev/v1alpha1", "kind": "GetVpnGroup", "metadata": {"name": "wan"}}),
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web-0"}}),
@@ -228,18 +241,18 @@ mod tests {
             json!({"error": "no answer"}),
         ];
         let names = "getvpngroup.getvpn.dev/wan\npod/web-0\nFQDN:edge\n";
-        assert_eq!(render(Output::Name, &objects, COLUMNS), names);
+        assert_eq!(render(OutputFormat::Name, &objects, COLUMNS), names);
     }
 
     #[test]
-    fn spans_are_written_with_their_two_largest_units() {
+    fn durations_use_two_largest_units() {
         for (milliseconds, text) in [
             (999, "0s"),
             (61_000, "1m1s"),
             (7_500_000, "2h5m"),
             (273_600_000, "3d4h"),
         ] {
-            assert_eq!(span(milliseconds), text);
+            assert_eq!(format_duration(milliseconds), text);
         }
     }
 }

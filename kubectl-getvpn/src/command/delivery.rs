@@ -10,25 +10,25 @@ use crds::admin::status::ServerStatus;
 use crds::policy::RekeyTransport;
 use testbed::error::LabError;
 
-use super::verdict;
+use super::check_exit_code;
 
 /// Interval between progress queries.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time to wait for rekey acknowledgements. The key server keeps retransmitting afterwards.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The acknowledgement progress of one rekey.
-pub(super) struct Delivery {
+pub(super) struct RekeyProgress {
     group: String,
     accepted: RekeyAccepted,
     /// Number of members that never acknowledge: third-party members, or all members if rekeys use
     /// multicast.
-    unable: u32,
+    non_acking: u32,
     confirmed: u32,
     deadline: Instant,
 }
 
-impl Delivery {
+impl RekeyProgress {
     /// Starts tracking the rekey that the key servers have `accepted`.
     pub(super) async fn start(
         client: &Client,
@@ -37,17 +37,17 @@ impl Delivery {
     ) -> Result<Self, ClientError> {
         let multicast = client.policy(group).await?.rekey.transport != RekeyTransport::Unicast;
         let members = client.members(group).await?;
-        let unable = members
+        let non_acking = members
             .iter()
             .filter(|member| multicast || !member.acknowledges);
         Ok(Self {
             group: group.to_owned(),
             accepted: accepted.clone(),
-            unable: u32::try_from(unable.count())
+            non_acking: u32::try_from(non_acking.count())
                 .unwrap_or(u32::MAX)
                 .min(accepted.members),
             confirmed: 0,
-            deadline: runtime::clock::now() + TIMEOUT,
+            deadline: runtime::clock::now() + ACK_TIMEOUT,
         })
     }
 
@@ -63,43 +63,43 @@ impl Delivery {
         };
         // Once the rekey is complete, the server's count includes members that never acknowledge,
         // so subtract them.
-        let assumed = if rekey.complete { self.unable } else { 0 };
+        let assumed = if rekey.complete { self.non_acking } else { 0 };
         let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
-        self.confirmed = self.confirmed.max(confirmed).min(self.expected());
+        self.confirmed = self.confirmed.max(confirmed).min(self.expected_acks());
     }
 
     /// Returns whether acknowledgements are outstanding and the timeout has not expired.
     pub(super) fn is_pending(&self) -> bool {
-        self.confirmed < self.expected() && runtime::clock::now() < self.deadline
+        self.confirmed < self.expected_acks() && runtime::clock::now() < self.deadline
     }
 
-    fn expected(&self) -> u32 {
-        self.accepted.members - self.unable
+    fn expected_acks(&self) -> u32 {
+        self.accepted.members - self.non_acking
     }
 
     /// Prints the result. Returns exit code 3 if acknowledgements were expected and none arrived.
     pub(super) fn report(&self) -> Result<ExitCode, LabError> {
         let (group, members, confirmed) = (&self.group, self.accepted.members, self.confirmed);
-        say!("{confirmed} of {members} members confirmed the new keys");
+        try_println!("{confirmed} of {members} members confirmed the new keys");
         if members == 0 {
-            runtime::complain!(
+            runtime::print_error!(
                 "warning: no member of {group} was sent new keys; members that still run keep their keys until they register again"
             );
         }
-        if self.unable > 0 {
-            runtime::complain!(
+        if self.non_acking > 0 {
+            runtime::print_error!(
                 "warning: {} members cannot confirm, because rekeys use multicast or the members do not send acknowledgements",
-                self.unable
+                self.non_acking
             );
         }
-        let missing = self.expected() - confirmed;
+        let missing = self.expected_acks() - confirmed;
         if missing > 0 {
-            runtime::complain!(
+            runtime::print_error!(
                 "warning: {missing} members did not confirm within {} s and may still accept the old keys; the member list of {group} \
                  names them, and the primary key server logs send errors",
-                TIMEOUT.as_secs()
+                ACK_TIMEOUT.as_secs()
             );
         }
-        Ok(verdict(confirmed > 0 || missing == 0))
+        Ok(check_exit_code(confirmed > 0 || missing == 0))
     }
 }

@@ -8,36 +8,36 @@ use std::process::ExitCode;
 
 use runtime::{entropy, text};
 use testbed::error::LabError;
-use testbed::manifests::read_octets;
+use testbed::manifests::read_limited;
 use zeroize::Zeroizing;
 
-use crate::import::cisco_ios::{self, Addresses, Import, Router, Source};
+use crate::import::cisco_ios::{self, Import, MigrationAddresses, Router, Source};
 use crate::private_file;
 
 /// Name of the file with the routers' pre-shared keys, in the key servers' format.
-const KEYS: &str = "psk.yaml";
+const PSK_FILE: &str = "psk.yaml";
 
 /// Imports `files`. If `directory` is given (`--keep-routers`), also writes the routers' commands
 /// and keys there.
 pub(super) fn run(
     files: &[PathBuf],
     directory: Option<&Path>,
-    addresses: &Addresses,
+    addresses: &MigrationAddresses,
 ) -> Result<ExitCode, LabError> {
     let (mut names, mut texts) = (Vec::new(), Vec::new());
     for file in files {
-        let read = File::open(file).and_then(read_octets);
-        let octets = read.map_err(LabError::file("read", file))?;
+        let read = File::open(file).and_then(read_limited);
+        let bytes = read.map_err(LabError::file("read", file))?;
         names.push(file.display().to_string());
-        texts.push(text::decode_ascii(&octets));
+        texts.push(text::decode_ascii(&bytes));
     }
     let named = names.iter().zip(&texts);
     let sources: Vec<Source<'_>> = named.map(|(name, text)| Source { name, text }).collect();
     let import = match directory {
-        Some(directory) => for_routers(&sources, addresses, directory)?,
+        Some(directory) => import_keeping_routers(&sources, addresses, directory)?,
         None => {
             let import = cisco_ios::convert(&sources);
-            tell(&import);
+            print_notes(&import);
             import
         }
     };
@@ -47,25 +47,25 @@ pub(super) fn run(
             names.join(", ")
         )));
     }
-    say_text!("{}", import.yaml());
+    try_print!("{}", import.to_yaml());
     Ok(ExitCode::SUCCESS)
 }
 
-fn tell(import: &Import) {
+fn print_notes(import: &Import) {
     for note in &import.notes {
-        runtime::complain!("{note}");
+        runtime::print_error!("{note}");
     }
 }
 
-fn for_routers(
+fn import_keeping_routers(
     sources: &[Source<'_>],
-    addresses: &Addresses,
+    addresses: &MigrationAddresses,
     directory: &Path,
 ) -> Result<Import, LabError> {
-    addresses.check().map_err(LabError::Usage)?;
+    addresses.validate().map_err(LabError::Usage)?;
     let converted = cisco_ios::convert_for_routers(sources, addresses);
-    let (import, routers) = converted.map_err(|obstacles| {
-        let lines: String = obstacles.iter().map(|it| format!("\n  {it}")).collect();
+    let (import, routers) = converted.map_err(|blockers| {
+        let lines: String = blockers.iter().map(|it| format!("\n  {it}")).collect();
         LabError::Usage(format!(
             "cannot create groups for the routers; nothing was written:{lines}"
         ))
@@ -77,11 +77,11 @@ fn for_routers(
         )),
         _ => LabError::file("create", directory)(error),
     })?;
-    write(&import, &routers, directory)?;
-    tell(&import);
+    write_router_files(&import, &routers, directory)?;
+    print_notes(&import);
     let keyed = routers.iter().filter(|it| !it.addresses.is_empty());
-    runtime::complain!(
-        "{}: wrote the commands for each router, and {KEYS} and the group policies for the key servers; routers with a new key: {}. Keep these files secret",
+    runtime::print_error!(
+        "{}: wrote the commands for each router, and {PSK_FILE} and the group policies for the key servers; routers with a new key: {}. Keep these files secret",
         directory.display(),
         keyed.count()
     );
@@ -89,7 +89,11 @@ fn for_routers(
 }
 
 /// Generates a pre-shared key for each router with a known address, and writes all output files.
-fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), LabError> {
+fn write_router_files(
+    import: &Import,
+    routers: &[Router],
+    directory: &Path,
+) -> Result<(), LabError> {
     let file = |name: &str, parts: &[Zeroizing<String>]| {
         let path = directory.join(name);
         let written = private_file::create(&path).and_then(|mut file| {
@@ -103,35 +107,38 @@ fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), La
         let text = format!("{:#}\n", serde_json::json!(policy));
         file(&name, &[text.into()])?;
     }
-    let head = "# Add these entries to the `preSharedKeysFile` of every key server.\n";
-    let mut entries = vec![Zeroizing::new(head.to_owned())];
+    let header = "# Add these entries to the `preSharedKeysFile` of every key server.\n";
+    let mut entries = vec![Zeroizing::new(header.to_owned())];
     for router in routers {
         let key = (!router.addresses.is_empty()).then(|| {
-            let mut octets = Zeroizing::new([0; 32]);
-            entropy::fill(octets.as_mut_slice());
-            digits(octets.as_slice())
+            let mut bytes = Zeroizing::new([0; 32]);
+            entropy::fill(bytes.as_mut_slice());
+            encode_hex(bytes.as_slice())
         });
         let key = key.as_ref().map(|key| key.as_str());
-        file(&format!("{}.cfg", router.name), &[router.over.text(key)])?;
-        let back = format!("{}.back.cfg", router.name);
-        file(&back, &[router.back.text(key)])?;
+        file(
+            &format!("{}.cfg", router.name),
+            &[router.migrate.render(key)],
+        )?;
+        let rollback_name = format!("{}.back.cfg", router.name);
+        file(&rollback_name, &[router.rollback.render(key)])?;
         for address in &router.addresses {
             // Routers use the key as an ASCII string, so the key servers need that string's bytes,
             // hex-encoded.
             entries.extend([
                 format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
-                digits(key.unwrap_or_default().as_bytes()),
+                encode_hex(key.unwrap_or_default().as_bytes()),
                 "\"\n".to_owned().into(),
             ]);
         }
     }
-    file(KEYS, &entries)
+    file(PSK_FILE, &entries)
 }
 
 /// Hex-encodes `bytes` into a zeroizing string, leaving no other copy in memory.
-fn digits(octets: &[u8]) -> Zeroizing<String> {
-    let mut text = Zeroizing::new(String::with_capacity(2 * octets.len()));
-    let halves = octets.iter().flat_map(|octet| [octet >> 4, octet & 0xf]);
-    text.extend(halves.filter_map(|half| char::from_digit(half.into(), 16)));
+fn encode_hex(bytes: &[u8]) -> Zeroizing<String> {
+    let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    text.extend(nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)));
     text
 }

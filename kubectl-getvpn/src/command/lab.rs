@@ -14,14 +14,14 @@ use crds::admin::request::{RekeyAccepted, RekeyRequest};
 use capture::capture;
 use membership::{admit, evict};
 
-use super::delivery::{Delivery, POLL_INTERVAL};
-use super::verdict;
-use crate::cli::{LabCommand, Output, Which};
+use super::check_exit_code;
+use super::delivery::{POLL_INTERVAL, RekeyProgress};
+use crate::cli::{LabCommand, LabSelector, OutputFormat};
 use testbed::admin::Admin;
 use testbed::apply::apply;
 use testbed::error::LabError;
 use testbed::name::LabName;
-use testbed::network::Cut;
+use testbed::network::PartitionScope;
 use testbed::progress::Progress;
 use testbed::state::{Lab, Node};
 use testbed::up::{UpOptions, up};
@@ -30,13 +30,13 @@ use testbed::{
     user_namespace,
 };
 
-pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
+pub(super) fn run(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabError> {
     let result = dispatch(command, output);
     user_namespace::release();
     result
 }
 
-fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
+fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabError> {
     match command {
         LabCommand::Up {
             file,
@@ -71,100 +71,116 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Apply {
-            which,
+            which: selector,
             file,
             members,
         } => {
-            apply(&mut open(&which)?, &file, members, &mut Progress::visible())?;
+            apply(
+                &mut open_lab(&selector)?,
+                &file,
+                members,
+                &mut Progress::visible(),
+            )?;
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Status { which } => {
-            show::status(&open(&which)?, output)?;
+        LabCommand::Status { which: selector } => {
+            show::status(&open_lab(&selector)?, output)?;
             Ok(ExitCode::SUCCESS)
         }
         LabCommand::Ping {
-            which,
+            which: selector,
             nodes,
             all: _,
             ipv6,
             wait,
-        } => ping(&open(&which)?, &nodes, ipv6, wait),
+        } => ping(&open_lab(&selector)?, &nodes, ipv6, wait),
         LabCommand::Exec {
-            which,
+            which: selector,
             node,
             program,
-        } => exec(&open(&which)?, &node, &program),
+        } => exec(&open_lab(&selector)?, &node, &program),
         LabCommand::Capture {
-            which,
+            which: selector,
             write,
             seconds,
             count,
         } => {
             let limits = (Duration::from_secs(seconds), count.unwrap_or(u64::MAX));
-            capture(&open(&which)?, write.as_deref(), limits, output)
+            capture(&open_lab(&selector)?, write.as_deref(), limits, output)
         }
         LabCommand::Kill {
-            which,
+            which: selector,
             node,
             gracefully,
         } => {
-            let lab = open(&which)?;
+            let lab = open_lab(&selector)?;
             let node = if node == "primary" {
-                primary(&lab)?
+                primary_name(&lab)?
             } else {
                 node
             };
             node_control::kill(&lab, &node, !gracefully)?;
-            say!("{node} is gone");
+            try_println!("{node} is gone");
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Partition { which, node, from } => {
-            partition(&open(&which)?, &node, from.as_deref())
-        }
+        LabCommand::Partition {
+            which: selector,
+            node,
+            from,
+        } => partition(&open_lab(&selector)?, &node, from.as_deref()),
         LabCommand::Heal {
-            which,
+            which: selector,
             node,
             all: _,
         } => {
-            let mut lab = open(&which)?;
+            let mut lab = open_lab(&selector)?;
             match node {
                 Some(node) => node_control::heal(&mut lab, &node)?,
                 None => node_control::heal_all(&mut lab)?,
             }
             let lost = node_control::lost_groups(&lab)?;
             if lost.is_empty() {
-                say!("healed");
+                try_println!("healed");
                 return Ok(ExitCode::SUCCESS);
             }
-            say!(
+            try_println!(
                 "the nodes are running, but the key servers have lost their data for {}. Recreate it with `kubectl getvpn lab apply -f {}`",
                 lost.join(", "),
                 lab.source.display()
             );
-            Ok(verdict(false))
+            Ok(check_exit_code(false))
         }
         LabCommand::Rekey {
-            which,
+            which: selector,
             group,
             replace,
-        } => rekey(&open(&which)?, group, replace),
-        LabCommand::Evict { which, member } => evict(&open(&which)?, &member),
-        LabCommand::Admit { which, member } => admit(&open(&which)?, &member),
+        } => rekey(&open_lab(&selector)?, group, replace),
+        LabCommand::Evict {
+            which: selector,
+            member,
+        } => evict(&open_lab(&selector)?, &member),
+        LabCommand::Admit {
+            which: selector,
+            member,
+        } => admit(&open_lab(&selector)?, &member),
         LabCommand::Logs {
-            which,
+            which: selector,
             node,
             tail,
             follow,
         } => {
-            let lab = open(&which)?;
+            let lab = open_lab(&selector)?;
             let node = lab.node(&node)?;
             if follow {
                 return Err(follow_log(&node.log, tail));
             }
-            say_text!("{}", node.log_tail(tail));
+            try_print!("{}", node.log_tail(tail));
             Ok(ExitCode::SUCCESS)
         }
-        LabCommand::Down { which, all } => take_down(&which, all),
+        LabCommand::Down {
+            which: selector,
+            all,
+        } => take_down(&selector, all),
         LabCommand::MulticastRouter { ready, interfaces } => {
             multicast_router::run(&interfaces, &ready)?;
             Ok(ExitCode::SUCCESS)
@@ -173,20 +189,20 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
 }
 
 /// Opens the lab named by `--name`, or else the only running lab.
-fn open(which: &Which) -> Result<Lab, LabError> {
+fn open_lab(selector: &LabSelector) -> Result<Lab, LabError> {
     preflight::become_root()?;
-    if let Some(name) = &which.name {
+    if let Some(name) = &selector.name {
         return Lab::open(&name.parse()?);
     }
-    let none = format!(
+    let no_lab_hint = format!(
         "{}: start one with `kubectl getvpn lab up -f FILE`",
-        no_lab()
+        no_lab_message()
     );
-    let name = only(Lab::names(), "--name")?;
-    Lab::open(&name.ok_or(LabError::Usage(none))?)
+    let name = single_lab(Lab::names(), "--name")?;
+    Lab::open(&name.ok_or(LabError::Usage(no_lab_hint))?)
 }
 
-fn no_lab() -> &'static str {
+fn no_lab_message() -> &'static str {
     if user_namespace::is_entered() {
         "no lab is up for this user (a lab that root started needs `sudo`)"
     } else {
@@ -195,7 +211,7 @@ fn no_lab() -> &'static str {
 }
 
 /// Returns the only lab, if any. If there are several, fails with an error that suggests `options`.
-fn only(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
+fn single_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
     }
@@ -204,54 +220,54 @@ fn only(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabErr
     Err(LabError::Usage(message))
 }
 
-fn primary(lab: &Lab) -> Result<String, LabError> {
+fn primary_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
     node_control::primary(lab, group)?
         .map(|status| status.name)
         .ok_or_else(|| LabError::Usage("no key server is primary now".to_owned()))
 }
 
-fn take_down(which: &Which, all: bool) -> Result<ExitCode, LabError> {
+fn take_down(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {
     preflight::become_root()?;
-    let names = match (&which.name, all) {
+    let names = match (&selector.name, all) {
         (Some(name), _) => vec![name.parse()?],
-        (None, true) => down::remaining(),
-        (None, false) => Vec::from_iter(only(down::remaining(), "--name, or --all")?),
+        (None, true) => down::existing_labs(),
+        (None, false) => Vec::from_iter(single_lab(down::existing_labs(), "--name, or --all")?),
     };
     if names.is_empty() && !all {
-        say!("{}", no_lab());
+        try_println!("{}", no_lab_message());
     }
     for name in names {
         let existed = down::down(&name)?;
         let state = if existed { "is gone" } else { "was not up" };
-        say!("lab `{name}` {state}");
+        try_println!("lab `{name}` {state}");
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, LabError> {
     let pairs: Vec<(&Node, &Node)> = match nodes {
-        [from, to] => vec![(lab.place(from)?, lab.place(to)?)],
+        [from, to] => vec![(lab.node_or_host(from)?, lab.node_or_host(to)?)],
         // clap requires either two nodes or `--all`.
         _ => ping::all_pairs(lab),
     };
-    let silent = ping::unanswered(&pairs, ipv6, wait)?;
-    say!(
+    let unanswered = ping::unreachable_pairs(&pairs, ipv6, wait)?;
+    try_println!(
         "{} of {} pings answered",
-        pairs.len() - silent.len(),
+        pairs.len() - unanswered.len(),
         pairs.len()
     );
-    for (from, to) in &silent {
-        say!("  no answer: {} -> {}", from.name, to.name);
+    for (from, to) in &unanswered {
+        try_println!("  no answer: {} -> {}", from.name, to.name);
     }
-    Ok(verdict(silent.is_empty()))
+    Ok(check_exit_code(unanswered.is_empty()))
 }
 
 fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError> {
     let namespace = if node == "core" {
         lab.lab_name().core_namespace()
     } else {
-        lab.place(node)?.namespace.clone()
+        lab.node_or_host(node)?.namespace.clone()
     };
     let Some((name, arguments)) = program.split_first() else {
         return Err(LabError::Usage("specify a command to run".to_owned()));
@@ -266,7 +282,7 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
 
 fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabError> {
     let on_core = |name: &str| {
-        let node = lab.place(name)?;
+        let node = lab.node_or_host(name)?;
         match node.behind.first() {
             None => Ok(node.name.as_str()),
             Some(member) => Err(LabError::Usage(format!(
@@ -276,11 +292,11 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
     };
     let node = on_core(node)?;
     let cut = match from {
-        Some(other) => Cut::Pair(node, on_core(other)?),
-        None => Cut::Node(node),
+        Some(other) => PartitionScope::Pair(node, on_core(other)?),
+        None => PartitionScope::Node(node),
     };
     network::partition(lab.lab_name(), cut)?;
-    say!(
+    try_println!(
         "{node} is disconnected from {}; reconnect it with `lab heal {node}`",
         from.unwrap_or("all other nodes")
     );
@@ -303,18 +319,22 @@ fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, La
     let accepted = Admin::new(lab.lab_name())?.group_call(lab, &group, async |client| {
         client.rekey(&group, &request).await
     })?;
-    say!(
+    try_println!(
         "rekey of {group} is committed (generation {}); it goes to {} members",
         accepted.generation,
         accepted.members
     );
-    confirm(lab, &group, accepted)
+    wait_for_rekey_acks(lab, &group, accepted)
 }
 
 /// Waits for members to acknowledge a rekey, and prints how many did.
-fn confirm(lab: &Lab, group: &str, accepted: RekeyAccepted) -> Result<ExitCode, LabError> {
+fn wait_for_rekey_acks(
+    lab: &Lab,
+    group: &str,
+    accepted: RekeyAccepted,
+) -> Result<ExitCode, LabError> {
     let mut delivery = Admin::new(lab.lab_name())?.group_call(lab, group, async |client| {
-        Delivery::start(client, group, &accepted).await
+        RekeyProgress::start(client, group, &accepted).await
     })?;
     while delivery.is_pending() {
         std::thread::sleep(POLL_INTERVAL);

@@ -8,30 +8,30 @@ use operator_core::migration::pods::denies_outsiders;
 use operator_core::services::ALL_NETWORKS;
 use operator_core::sharing::GroupKey;
 
-use super::{Fit, Question, verdict};
+use super::{PacketQuery, RuleMatch, describe_verdict};
 
 /// The sender or receiver of a packet: a pod or any other host.
 #[derive(Clone)]
-pub(crate) struct End {
+pub(crate) struct PacketEndpoint {
     pub(crate) name: String,
     /// The endpoint's GroupMembers and their group policies; empty unless the endpoint is a member
     /// pod.
     pub(crate) groups: Vec<(GroupMember, GroupPolicy)>,
 }
 
-impl End {
-    fn is_in(&self, group: GroupKey<'_>) -> bool {
+impl PacketEndpoint {
+    fn is_in_group(&self, group: GroupKey<'_>) -> bool {
         self.groups
             .iter()
-            .any(|(member, _)| GroupKey::of_member(member) == group)
+            .any(|(member, _)| GroupKey::from_member(member) == group)
     }
 
     /// Returns this endpoint's groups with their `between: Members` rules resolved for `peer`. Such
     /// a rule matches all addresses if `peer` is in the group, and is removed otherwise.
-    fn towards(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
+    fn groups_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {
-            let is_shared = peer.is_in(GroupKey::of_member(member));
+            let is_shared = peer.is_in_group(GroupKey::from_member(member));
             for association in &mut policy.security_associations {
                 association
                     .rules
@@ -51,18 +51,18 @@ impl End {
 
     /// Returns warnings about conditions at this endpoint that may cause the packet to be lost or
     /// sent unencrypted.
-    fn warnings(&self, peer: &Self, question: &Question) -> Vec<String> {
+    fn warnings(&self, peer: &Self, query: &PacketQuery) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (member, policy) in &self.towards(peer) {
-            let group = GroupKey::of_member(member);
+        for (member, policy) in &self.groups_for_peer(peer) {
+            let group = GroupKey::from_member(member);
             let mut rules = rules_in_order(policy).into_iter().map(|(_, rule)| rule);
-            let first = rules.find(|rule| question.fits(rule) == Fit::Yes);
+            let first = rules.find(|rule| query.match_rule(rule) == RuleMatch::Yes);
             if first.is_none_or(|it| it.action == Action::Deny)
                 || policy.direction != Direction::Both
             {
                 continue;
             }
-            if !peer.is_in(group) {
+            if !peer.is_in_group(group) {
                 warnings.push(format!(
                     "Group {group} of {} requires encryption, and {} is not one of its pods: the packet is lost unless a gateway, a preset or a bypass covers it",
                     self.name, peer.name
@@ -93,8 +93,12 @@ impl End {
 }
 
 /// Describes what happens to a packet from `sender` to `receiver`.
-pub(crate) fn between(sender: &End, receiver: &End, question: &Question) -> String {
-    let groups = sender.towards(receiver);
+pub(crate) fn explain_between(
+    sender: &PacketEndpoint,
+    receiver: &PacketEndpoint,
+    query: &PacketQuery,
+) -> String {
+    let groups = sender.groups_for_peer(receiver);
     let (members, policies): (Vec<_>, Vec<_>) = groups
         .iter()
         .map(|(member, policy)| (member, policy))
@@ -105,13 +109,13 @@ pub(crate) fn between(sender: &End, receiver: &End, question: &Question) -> Stri
             sender.name
         )
     } else {
-        verdict(&policies, &members, question)
+        describe_verdict(&policies, &members, query)
     }];
-    sentences.extend(sender.warnings(receiver, question));
-    sentences.extend(receiver.warnings(sender, question));
-    let mut of_receiver = receiver.groups.iter().map(|(member, _)| member);
-    if of_receiver.clone().any(denies_outsiders)
-        && !of_receiver.any(|it| sender.is_in(GroupKey::of_member(it)))
+    sentences.extend(sender.warnings(receiver, query));
+    sentences.extend(receiver.warnings(sender, query));
+    let mut receiver_members = receiver.groups.iter().map(|(member, _)| member);
+    if receiver_members.clone().any(denies_outsiders)
+        && !receiver_members.any(|it| sender.is_in_group(GroupKey::from_member(it)))
     {
         sentences.push(format!("{} has `outsiders: Deny`, and refuses the connection unless a preset or a bypass covers it", receiver.name));
     }

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use crds::member_config::Protocol;
 use crds::policy::Rule;
-use operator_core::flow::port_words;
+use operator_core::flow::format_port_ranges;
 
 use testbed::error::LabError;
 
 const UDP: u8 = 17;
 /// IP protocols that have ports: TCP, UDP and SCTP.
-const WITH_PORTS: [u8; 3] = [6, UDP, 132];
+const PROTOCOLS_WITH_PORTS: [u8; 3] = [6, UDP, 132];
 
 /// Parses an IP protocol name or number.
 pub(crate) fn protocol(text: &str) -> Result<u8, String> {
@@ -20,7 +20,7 @@ pub(crate) fn protocol(text: &str) -> Result<u8, String> {
     })
 }
 
-fn name_of(protocol: u8) -> String {
+fn protocol_name(protocol: u8) -> String {
     let named = Protocol::NAMES
         .iter()
         .find(|(_, number)| *number == protocol);
@@ -32,7 +32,7 @@ fn name_of(protocol: u8) -> String {
 
 /// The packet to explain. An unspecified protocol or port matches rules conditionally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Question {
+pub(crate) struct PacketQuery {
     pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
     pub(crate) protocol: Option<u8>,
@@ -42,16 +42,16 @@ pub(crate) struct Question {
 
 /// The result of matching a packet against a rule, ordered from weakest to strongest match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fit {
+pub(super) enum RuleMatch {
     No,
     /// The rule matches only if the given condition holds.
-    If(String),
+    Conditional(String),
     Yes,
 }
 
-impl Question {
+impl PacketQuery {
     /// Checks that the source and destination have the same address family.
-    pub(crate) fn check(&self) -> Result<(), LabError> {
+    pub(crate) fn validate(&self) -> Result<(), LabError> {
         if self.source.is_ipv4() == self.destination.is_ipv4() {
             return Ok(());
         }
@@ -62,7 +62,7 @@ impl Question {
     }
 
     /// Returns the reply packet, with addresses and ports swapped.
-    pub(super) fn back(&self) -> Self {
+    pub(super) fn reverse(&self) -> Self {
         Self {
             source: self.destination,
             destination: self.source,
@@ -79,17 +79,17 @@ impl Question {
                 .is_some_and(|(from, to)| ports.contains(&from) || ports.contains(&to))
     }
 
-    pub(super) fn fits(&self, rule: &Rule) -> Fit {
+    pub(super) fn match_rule(&self, rule: &Rule) -> RuleMatch {
         if !rule.matches_pods(self.source, self.destination) {
-            return Fit::No;
+            return RuleMatch::No;
         }
         let mut conditions = Vec::new();
         if rule.is_between_members() {
             conditions.push("both addresses belong to pods of the group".to_owned());
         }
         match (rule.protocol, self.protocol) {
-            (Some(wanted), Some(own)) if wanted != own => return Fit::No,
-            (Some(wanted), None) => conditions.push(format!("it is {}", name_of(wanted))),
+            (Some(required), Some(actual)) if required != actual => return RuleMatch::No,
+            (Some(required), None) => conditions.push(format!("it is {}", protocol_name(required))),
             _ => {}
         }
         let (from, to) = self.ports.unzip();
@@ -101,8 +101,11 @@ impl Question {
             if ranges.is_empty() {
                 continue;
             }
-            if self.protocol.is_some_and(|own| !WITH_PORTS.contains(&own)) {
-                return Fit::No;
+            if self
+                .protocol
+                .is_some_and(|actual| !PROTOCOLS_WITH_PORTS.contains(&actual))
+            {
+                return RuleMatch::No;
             }
             let within = |port| {
                 ranges
@@ -111,17 +114,17 @@ impl Question {
             };
             match port {
                 Some(port) if within(port) => {}
-                Some(_) => return Fit::No,
+                Some(_) => return RuleMatch::No,
                 None => conditions.push(format!(
                     "its {side} port is {}",
-                    port_words(ranges).join(" or ")
+                    format_port_ranges(ranges).join(" or ")
                 )),
             }
         }
         if conditions.is_empty() {
-            Fit::Yes
+            RuleMatch::Yes
         } else {
-            Fit::If(conditions.join(" and "))
+            RuleMatch::Conditional(conditions.join(" and "))
         }
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns YAML for a group with two rules and one GroupMember. `group` and `member` are appended
 /// to the respective specs.
-fn text(group: &str, member: &str) -> String {
+fn manifests(group: &str, member: &str) -> String {
     let object = |kind: &str, name: &str, spec: &str| {
         format!(
             "---\napiVersion: getvpn.dev/v1alpha1\nkind: {kind}\nmetadata: {{ name: {name} }}\nspec:\n{spec}"
@@ -22,38 +22,38 @@ fn text(group: &str, member: &str) -> String {
     .concat()
 }
 
-fn said(text: &str, protocol_name: Option<&str>, ports: Option<(u16, u16)>) -> String {
-    let home = tempfile::tempdir().expect("directory");
-    let file: PathBuf = home.path().join("wan.yaml");
+fn explain_yaml(text: &str, protocol_name: Option<&str>, ports: Option<(u16, u16)>) -> String {
+    let directory = tempfile::tempdir().expect("directory");
+    let file: PathBuf = directory.path().join("wan.yaml");
     std::fs::write(&file, text).expect("written");
     let resources = Resources::load(&[file]).unwrap_or_else(|error| panic!("{error}"));
-    let question = Question {
+    let query = PacketQuery {
         source: "10.1.1.2".parse().expect("an address"),
         destination: "10.1.2.2".parse().expect("an address"),
         protocol: protocol_name.map(|name| protocol(name).expect("a protocol")),
         ports,
     };
-    lines(&resources, &question).join("\n")
+    explanation_lines(&resources, &query).join("\n")
 }
 
-fn lines(resources: &Resources, question: &Question) -> Vec<String> {
-    let explanations = explain(resources, question).expect("an explanation");
+fn explanation_lines(resources: &Resources, query: &PacketQuery) -> Vec<String> {
+    let explanations = explain(resources, query).expect("an explanation");
     explanations.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn what_is_not_known_of_a_packet_is_a_condition() {
-    let plain = text("", "");
+fn unspecified_packet_fields_become_conditions() {
+    let plain = manifests("", "");
     assert_eq!(
-        said(&plain, None, None),
+        explain_yaml(&plain, None, None),
         "wan: rule `web` of `wan` leaves it unencrypted if it is TCP and its destination port is 443; otherwise rule `web.mirror` of `wan` leaves it unencrypted if it is TCP and its source port is 443; otherwise rule `all` of `wan` encrypts it"
     );
     assert_eq!(
-        said(&plain, Some("udp"), None),
+        explain_yaml(&plain, Some("udp"), None),
         "wan: rule `all` of `wan` encrypts it"
     );
     assert_eq!(
-        said(&plain, Some("tcp"), Some((50_000, 443))),
+        explain_yaml(&plain, Some("tcp"), Some((50_000, 443))),
         "wan: rule `web` of `wan` leaves it unencrypted"
     );
     assert_eq!(protocol("6"), Ok(6));
@@ -61,9 +61,10 @@ fn what_is_not_known_of_a_packet_is_a_condition() {
 }
 
 #[test]
-fn what_is_sent_in_clear_although_a_rule_encrypts_it_is_said_to_be() {
-    let udp =
-        |group: &str, member: &str| said(&text(group, member), Some("UDP"), Some((50_000, 2049)));
+fn reports_plaintext_exceptions_to_permit_rules() {
+    let udp = |group: &str, member: &str| {
+        explain_yaml(&manifests(group, member), Some("UDP"), Some((50_000, 2049)))
+    };
     assert!(
         udp("  direction: ReceiveOnly\n", "")
             .ends_with("it is sent unencrypted, and accepted either way")
@@ -73,9 +74,9 @@ fn what_is_sent_in_clear_although_a_rule_encrypts_it_is_said_to_be() {
         "wan: rule `all` of `wan` encrypts it"
     );
     assert!(udp("", "  direction: InboundOnly\n").ends_with("it is sent unencrypted"));
-    let own = "  bypass: [{ name: nfs, protocol: UDP, destinationPorts: [\"2049\"] }]\n";
+    let bypass = "  bypass: [{ name: nfs, protocol: UDP, destinationPorts: [\"2049\"] }]\n";
     assert_eq!(
-        udp("", own),
+        udp("", bypass),
         "wan: flow `nfs` in `bypass` of `edge` leaves it unencrypted"
     );
     let pods = "  bypassPods: [{ name: nfs, podSelector: { matchLabels: { app: nfs } }, protocol: UDP, destinationPorts: [\"2049\"] }]\n";
@@ -83,7 +84,7 @@ fn what_is_sent_in_clear_although_a_rule_encrypts_it_is_said_to_be() {
         udp("", pods),
         "wan: flow `nfs` in `bypassPods` of `edge` leaves it unencrypted if it goes to one of the pods that the flow names; otherwise rule `all` of `wan` encrypts it"
     );
-    let registration = said(&text("", ""), Some("UDP"), Some((848, 848)));
+    let registration = explain_yaml(&manifests("", ""), Some("UDP"), Some((848, 848)));
     assert!(
         registration.contains("unless it is a registration or a rekey"),
         "{registration}"
@@ -91,41 +92,41 @@ fn what_is_sent_in_clear_although_a_rule_encrypts_it_is_said_to_be() {
 }
 
 #[test]
-fn members_that_differ_are_told_apart() {
+fn members_with_different_results_are_listed_separately() {
     let other = "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata: { name: old }\nspec:\n  groupRef: { name: wan }\n  direction: InboundOnly\n";
-    let told = said(&(text("", "") + other), Some("UDP"), None);
-    let lines: Vec<&str> = told.lines().collect();
+    let output = explain_yaml(&(manifests("", "") + other), Some("UDP"), None);
+    let lines: Vec<&str> = output.lines().collect();
     assert_eq!(
         lines[0],
         "wan, sent by `edge`: rule `all` of `wan` encrypts it"
     );
     assert!(
         lines[1].starts_with("wan, sent by `old`: rule `all` of `wan` encrypts it, but"),
-        "{told}"
+        "{output}"
     );
 }
 
 #[test]
-fn a_member_of_two_groups_follows_the_first_rule_of_both() {
+fn member_of_two_groups_uses_first_matching_rule() {
     let example = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../examples/two-groups.yaml");
     let resources = Resources::load(&[example]).expect("an example");
-    let question = Question {
+    let query = PacketQuery {
         source: "10.1.1.2".parse().expect("an address"),
         destination: "10.1.2.2".parse().expect("an address"),
         protocol: Some(1),
         ports: None,
     };
     assert_eq!(
-        lines(&resources, &question),
+        explanation_lines(&resources, &query),
         [
             "voice: no rule matches, so the packet is sent unencrypted",
             "data: rule `everything` of `data-everything` encrypts it",
             "voice and data: rule `everything` of `data-everything` encrypts it",
         ]
     );
-    let mixed = Question {
+    let mixed = PacketQuery {
         destination: "fd00::1".parse().expect("an address"),
-        ..question
+        ..query
     };
     let error = explain(&resources, &mixed)
         .expect_err("no such packet")
@@ -139,59 +140,59 @@ fn a_member_of_two_groups_follows_the_first_rule_of_both() {
 #[test]
 fn a_rule_between_members_applies_under_a_condition() {
     let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
-    let resources = text("", "").replace(networks, "Permit, between: Members");
+    let resources = manifests("", "").replace(networks, "Permit, between: Members");
     assert_eq!(
-        said(&resources, Some("UDP"), Some((1, 2))),
+        explain_yaml(&resources, Some("UDP"), Some((1, 2))),
         "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule matches, so the packet is sent unencrypted"
     );
 }
 
 #[test]
-fn a_packet_between_pods_is_explained_by_the_groups_of_both() {
+fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     let end = |name: &str, namespace: &str, rule: &str| {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
         let rule = if rule.is_empty() { networks } else { rule };
-        std::fs::write(&file, text("", "").replace(networks, rule)).expect("written");
+        std::fs::write(&file, manifests("", "").replace(networks, rule)).expect("written");
         let resources = Resources::load(&[file.path().to_owned()]).expect("valid");
         let mut member = resources.members[0].clone();
         member.spec.group_ref.namespace = Some(namespace.to_owned());
         let groups = vec![(member, resources.policy("wan").expect("a policy"))];
-        End {
+        PacketEndpoint {
             name: name.to_owned(),
             groups,
         }
     };
-    let question = Question {
+    let query = PacketQuery {
         source: [10, 1, 1, 2].into(),
         destination: [10, 1, 2, 2].into(),
         protocol: Some(17),
         ports: None,
     };
-    let outsider = End {
+    let outsider = PacketEndpoint {
         name: "ingress".to_owned(),
         groups: Vec::new(),
     };
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
         .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
     assert_eq!(
-        between(&web, &db, &question),
+        explain_between(&web, &db, &query),
         "rule `all` of `wan` encrypts it"
     );
     for receiver in [&other, &outsider] {
         assert_eq!(
-            between(&web, receiver, &question),
+            explain_between(&web, receiver, &query),
             "no rule matches, so the packet is sent unencrypted"
         );
     }
     assert_eq!(
-        between(&outsider, &web, &question),
+        explain_between(&outsider, &web, &query),
         "ingress is not a member pod, so it goes unencrypted"
     );
 
     let (web, other) = (end("web", "a", ""), end("other", "b", ""));
     for (sender, receiver) in [(&web, &other), (&web, &outsider), (&outsider, &web)] {
-        let text = between(sender, receiver, &question);
+        let text = explain_between(sender, receiver, &query);
         assert!(
             text.contains("Group a/wan of web requires encryption"),
             "{text}"

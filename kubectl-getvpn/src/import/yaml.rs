@@ -8,24 +8,24 @@ pub(crate) enum Node {
     Text(String),
     List(Vec<Self>),
     /// A mapping whose fields are written in insertion order.
-    Fields(Vec<(&'static str, Self)>),
+    Mapping(Vec<(&'static str, Self)>),
     /// A list item preceded by a comment.
     Commented(String, Box<Self>),
 }
 
 impl Node {
     /// Creates an empty mapping.
-    pub(crate) const fn fields() -> Self {
-        Self::Fields(Vec::new())
+    pub(crate) const fn mapping() -> Self {
+        Self::Mapping(Vec::new())
     }
 
     /// Creates a mapping with only a `name` field, as used in references and metadata.
     pub(crate) fn named(name: impl Into<Self>) -> Self {
-        Self::fields().with("name", name)
+        Self::mapping().with_field("name", name)
     }
 
     /// Creates a list of strings.
-    pub(crate) fn texts(texts: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn string_list(texts: impl IntoIterator<Item = String>) -> Self {
         Self::list(texts.into_iter().map(Self::Text))
     }
 
@@ -35,51 +35,55 @@ impl Node {
 
     /// Appends a field to a mapping created with [`Node::mapping`]. Other node types are returned
     /// unchanged.
-    pub(crate) fn with(mut self, name: &'static str, node: impl Into<Self>) -> Self {
-        if let Self::Fields(fields) = &mut self {
+    pub(crate) fn with_field(mut self, name: &'static str, node: impl Into<Self>) -> Self {
+        if let Self::Mapping(fields) = &mut self {
             fields.push((name, node.into()));
         }
         self
     }
 
     /// Appends a field if `node` is `Some`.
-    pub(crate) fn with_some(self, name: &'static str, node: Option<impl Into<Self>>) -> Self {
+    pub(crate) fn with_optional_field(
+        self,
+        name: &'static str,
+        node: Option<impl Into<Self>>,
+    ) -> Self {
         match node {
-            Some(node) => self.with(name, node),
+            Some(node) => self.with_field(name, node),
             None => self,
         }
     }
 
     /// Returns `None` for an empty list or mapping, and the node otherwise.
-    pub(crate) fn unless_empty(self) -> Option<Self> {
+    pub(crate) fn non_empty(self) -> Option<Self> {
         match &self {
             Self::List(list) if list.is_empty() => None,
-            Self::Fields(fields) if fields.is_empty() => None,
+            Self::Mapping(fields) if fields.is_empty() => None,
             _ => Some(self),
         }
     }
 
     /// Attaches a comment that is written before this list item.
-    pub(crate) fn commented(self, comment: impl Into<String>) -> Self {
+    pub(crate) fn with_comment(self, comment: impl Into<String>) -> Self {
         Self::Commented(comment.into(), Box::new(self))
     }
 
     /// Renders a mapping as a YAML document.
-    pub(crate) fn document(&self) -> String {
+    pub(crate) fn to_document(&self) -> String {
         let mut out = String::new();
-        if let Self::Fields(fields) = self {
+        if let Self::Mapping(fields) = self {
             write_fields(&mut out, fields, 0, false);
         }
         out
     }
 
-    fn scalar(&self) -> String {
+    fn to_scalar(&self) -> String {
         match self {
             Self::Number(number) => number.to_string(),
-            Self::Text(text) => quoted(text),
+            Self::Text(text) => quote_if_needed(text),
             Self::List(_) => "[]".to_owned(),
-            Self::Fields(_) => "{}".to_owned(),
-            Self::Commented(_, item) => item.scalar(),
+            Self::Mapping(_) => "{}".to_owned(),
+            Self::Commented(_, item) => item.to_scalar(),
         }
     }
 }
@@ -103,7 +107,7 @@ impl From<String> for Node {
 }
 
 /// Quotes and escapes `text` unless YAML would parse it unquoted as the same string.
-fn quoted(text: &str) -> String {
+fn quote_if_needed(text: &str) -> String {
     let prefix = text.contains('/') && text.starts_with(|c: char| c.is_ascii_digit());
     let plain = (prefix || text.starts_with(|c: char| c.is_ascii_alphabetic()))
         && text
@@ -124,7 +128,7 @@ fn quoted(text: &str) -> String {
 
 /// Replaces everything except printable ASCII, because YAML comments cannot contain arbitrary
 /// characters.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn to_printable_ascii(text: &str) -> String {
     text.replace('…', "...")
         .chars()
         .map(|c| if matches!(c, ' '..='~') { c } else { '?' })
@@ -138,16 +142,16 @@ fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline
             let _ = write!(out, "{:indent$}", "");
         }
         match node {
-            Node::Fields(below) if !below.is_empty() => {
+            Node::Mapping(children) if !children.is_empty() => {
                 let _ = writeln!(out, "{name}:");
-                write_fields(out, below, indent + 2, false);
+                write_fields(out, children, indent + 2, false);
             }
             Node::List(list) if !list.is_empty() => {
                 let _ = writeln!(out, "{name}:");
                 write_list(out, list, indent + 2);
             }
             scalar => {
-                let _ = writeln!(out, "{name}: {}", scalar.scalar());
+                let _ = writeln!(out, "{name}: {}", scalar.to_scalar());
             }
         }
     }
@@ -157,17 +161,17 @@ fn write_list(out: &mut String, list: &[Node], indent: usize) {
     for mut node in list {
         if let Node::Commented(comment, item) = node {
             for line in comment.lines() {
-                let _ = writeln!(out, "{:indent$}# {}", "", plain(line));
+                let _ = writeln!(out, "{:indent$}# {}", "", to_printable_ascii(line));
             }
             node = item;
         }
         let _ = write!(out, "{:indent$}- ", "");
         match node {
-            Node::Fields(fields) if !fields.is_empty() => {
+            Node::Mapping(fields) if !fields.is_empty() => {
                 write_fields(out, fields, indent + 2, true);
             }
             scalar => {
-                let _ = writeln!(out, "{}", scalar.scalar());
+                let _ = writeln!(out, "{}", scalar.to_scalar());
             }
         }
     }
@@ -178,35 +182,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_reads_back_as_what_was_put_in() {
-        let node = Node::fields()
-            .with("kind", "GetVpnGroup")
-            .with("number", 7)
-            .with(
+    fn document_round_trips() {
+        let node = Node::mapping()
+            .with_field("kind", "GetVpnGroup")
+            .with_field("number", 7)
+            .with_field(
                 "spec",
-                Node::fields()
-                    .with("odd", "no")
-                    .with("colon", "a: b # c")
-                    .with("prefix", "10.0.0.0/8")
-                    .with(
+                Node::mapping()
+                    .with_field("odd", "no")
+                    .with_field("colon", "a: b # c")
+                    .with_field("prefix", "10.0.0.0/8")
+                    .with_field(
                         "rules",
                         Node::List(vec![
-                            Node::fields()
-                                .with("name", "a")
-                                .with("ports", Node::texts(["22".to_owned()]))
-                                .commented("from line 3\nand line 4"),
+                            Node::mapping()
+                                .with_field("name", "a")
+                                .with_field("ports", Node::string_list(["22".to_owned()]))
+                                .with_comment("from line 3\nand line 4"),
                         ]),
                     )
-                    .with("none", Node::List(Vec::new())),
+                    .with_field("none", Node::List(Vec::new())),
             );
-        let text = node.document();
-        let back: serde_json::Value = serde_saphyr::from_str(&text).expect("YAML");
+        let text = node.to_document();
+        let parsed: serde_json::Value = serde_saphyr::from_str(&text).expect("YAML");
         let expected = serde_json::json!({
             "kind": "GetVpnGroup", "number": 7,
             "spec": { "odd": "no", "colon": "a: b # c", "prefix": "10.0.0.0/8",
                       "rules": [{ "name": "a", "ports": ["22"] }], "none": [] }
         });
-        assert_eq!(back, expected, "{text}");
+        assert_eq!(parsed, expected, "{text}");
         assert!(
             text.contains("    # from line 3\n    # and line 4\n    - name: a\n"),
             "{text}"

@@ -15,7 +15,7 @@ pub(crate) struct Request {
 }
 
 /// An HTTP status and JSON body. `None` makes the server hang without responding.
-pub(crate) type Answer = Option<(u16, Value)>;
+pub(crate) type MockResponse = Option<(u16, Value)>;
 
 pub(crate) struct ApiServer {
     pub(crate) address: SocketAddr,
@@ -24,22 +24,22 @@ pub(crate) struct ApiServer {
 }
 
 impl ApiServer {
-    pub(crate) fn start(answer: impl Fn(&str) -> Answer + Send + Clone + 'static) -> Self {
+    pub(crate) fn start(handler: impl Fn(&str) -> MockResponse + Send + Clone + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
         let (sender, requests) = channel();
         // This thread runs until the test process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (answer, sender) = (answer.clone(), sender.clone());
+                let (handler, sender) = (handler.clone(), sender.clone());
                 std::thread::spawn(move || {
                     let stream = stream.expect("a connection");
-                    while let Some(request) = read(&stream) {
+                    while let Some(request) = read_request(&stream) {
                         let tunnel = request.line.starts_with("CONNECT ");
                         let line = request.line.clone();
                         let _ = sender.send(request);
                         if !tunnel {
-                            return write(stream, answer(&line));
+                            return write_response(stream, handler(&line));
                         }
                         // Accept the proxy tunnel, then serve the tunnelled request on the same
                         // connection.
@@ -56,11 +56,11 @@ impl ApiServer {
     }
 
     /// Writes a kubeconfig for namespace `shop`, appending `extra_fields` to the cluster entry.
-    pub(crate) fn kubeconfig(&self, more: &str) -> PathBuf {
+    pub(crate) fn kubeconfig(&self, extra_fields: &str) -> PathBuf {
         let path = self.home.path().join("config");
         let text = format!(
             "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
-             clusters: [{{name: test, cluster: {{server: 'http://{}'{more}}}}}]\n\
+             clusters: [{{name: test, cluster: {{server: 'http://{}'{extra_fields}}}}}]\n\
              contexts: [{{name: test, context: {{cluster: test, user: test, namespace: shop}}}}]\n\
              users: [{{name: test, user: {{token: none}}}}]\n",
             self.address
@@ -70,7 +70,7 @@ impl ApiServer {
     }
 }
 
-fn read(stream: &TcpStream) -> Option<Request> {
+fn read_request(stream: &TcpStream) -> Option<Request> {
     let mut lines = BufReader::new(stream).lines();
     let line = lines.next()?.ok()?;
     let headers = lines.map_while(Result::ok).take_while(|it| !it.is_empty());
@@ -80,8 +80,8 @@ fn read(stream: &TcpStream) -> Option<Request> {
     })
 }
 
-fn write(mut stream: TcpStream, answer: Answer) {
-    let Some((code, object)) = answer else {
+fn write_response(mut stream: TcpStream, response: MockResponse) {
+    let Some((code, object)) = response else {
         // Block until the client closes the connection.
         let _ = BufReader::new(stream).lines().next();
         return;
@@ -93,7 +93,7 @@ fn write(mut stream: TcpStream, answer: Answer) {
 }
 
 /// Returns a 200 response with a Kubernetes `List` of `items`.
-pub(crate) fn list(items: &[Value]) -> Answer {
+pub(crate) fn list(items: &[Value]) -> MockResponse {
     let metadata = json!({"resourceVersion": "7"});
     Some((
         200,
@@ -102,7 +102,7 @@ pub(crate) fn list(items: &[Value]) -> Answer {
 }
 
 /// Returns a 404 response.
-pub(crate) fn missing() -> Answer {
+pub(crate) fn not_found() -> MockResponse {
     let message = "it is not found";
     Some((
         404,

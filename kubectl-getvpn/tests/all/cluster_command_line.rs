@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::api_server::{Answer, ApiServer, group, list, missing};
-use crate::command_line::{PLUGIN, finish};
+use crate::api_server::{ApiServer, MockResponse, group, list, not_found};
+use crate::command_line::{PLUGIN, run_to_completion};
 
-const GROUPS: &str = "/apis/getvpn.dev/v1alpha1/namespaces/shop/getvpngroups";
+const GROUPS_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/shop/getvpngroups";
 
 /// Returns a plugin command configured to use `server`.
 fn plugin(server: &ApiServer, arguments: &[&str]) -> Command {
@@ -23,27 +23,27 @@ fn plugin(server: &ApiServer, arguments: &[&str]) -> Command {
 }
 
 fn run(server: &ApiServer, arguments: &[&str]) -> (i32, String, String) {
-    finish(&mut plugin(server, arguments))
+    run_to_completion(&mut plugin(server, arguments))
 }
 
 /// Starts a mock API server with the given groups in namespace `shop`, and the group `lan` in
 /// namespace `other`.
-fn with_groups(names: &'static [&'static str]) -> ApiServer {
+fn server_with_groups(names: &'static [&'static str]) -> ApiServer {
     ApiServer::start(move |line| {
-        let here = names.iter().map(|name| group("shop", name));
-        let here: Vec<Value> = here.collect();
+        let in_shop = names.iter().map(|name| group("shop", name));
+        let in_shop: Vec<Value> = in_shop.collect();
         let path = line.split([' ', '?']).nth(1).unwrap_or_default();
-        match path.strip_prefix(GROUPS) {
-            Some("") => list(&here),
+        match path.strip_prefix(GROUPS_PATH) {
+            Some("") => list(&in_shop),
             Some(one) => {
                 let found = names
                     .iter()
                     .find(|name| one.strip_prefix('/') == Some(**name));
-                found.map_or_else(missing, |name| Some((200, group("shop", name))))
+                found.map_or_else(not_found, |name| Some((200, group("shop", name))))
             }
             None if path.ends_with("/v1alpha1/getvpngroups") => {
-                let there = [group("other", "lan")];
-                list(&[here, there.to_vec()].concat())
+                let in_other = [group("other", "lan")];
+                list(&[in_shop, in_other.to_vec()].concat())
             }
             None => list(&[]),
         }
@@ -51,7 +51,7 @@ fn with_groups(names: &'static [&'static str]) -> ApiServer {
 }
 
 /// Serves `deployment/web` and its pods `web-0` and `web-1`. Only `web-1` has a running sidecar.
-fn with_pods(line: &str) -> Answer {
+fn serve_pods(line: &str) -> MockResponse {
     let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "shop"}});
     let mut member = pod("web-1");
     member["status"] = json!({"initContainerStatuses": [{
@@ -70,38 +70,38 @@ fn with_pods(line: &str) -> Answer {
         "/api/v1/pods" => list(&[pod("web-0"), member]),
         "/api/v1/namespaces/shop/pods/web-0" => Some((200, pod("web-0"))),
         "/api/v1/namespaces/shop/pods/web-1" => Some((200, member)),
-        _ => missing(),
+        _ => not_found(),
     }
 }
 
 #[test]
-fn a_kubeconfig_is_found_as_kubectl_finds_it() {
-    let server = with_groups(&["wan"]);
+fn kubeconfig_lookup_matches_kubectl() {
+    let server = server_with_groups(&["wan"]);
     let file = server.kubeconfig("");
     let file = file.to_str().expect("text");
     let arguments = ["groups", "-o", "name"];
     let listed = format!("/nowhere/a:{file}:/nowhere/b");
-    let (code, said, errors) = finish(
+    let (code, stdout, stderr) = run_to_completion(
         Command::new(PLUGIN)
             .args(arguments)
             .env("KUBECONFIG", listed),
     );
-    assert_eq!((code, errors.as_str()), (0, ""));
-    assert_eq!(said, "getvpngroup.getvpn.dev/wan\n");
+    assert_eq!((code, stderr.as_str()), (0, ""));
+    assert_eq!(stdout, "getvpngroup.getvpn.dev/wan\n");
 
     let mut named = Command::new(PLUGIN);
     named.args(arguments).args(["--kubeconfig", file]);
-    let (code, _, errors) = finish(named.env("KUBECONFIG", "/nowhere"));
-    assert_eq!((code, errors.as_str()), (0, ""));
+    let (code, _, stderr) = run_to_completion(named.env("KUBECONFIG", "/nowhere"));
+    assert_eq!((code, stderr.as_str()), (0, ""));
 
-    let (code, _, errors) = run(&server, &["groups", "--kubeconfig", "/nowhere/config"]);
+    let (code, _, stderr) = run(&server, &["groups", "--kubeconfig", "/nowhere/config"]);
     assert_eq!(code, 2, "an explicit --kubeconfig file must exist");
-    assert!(errors.contains("/nowhere/config"), "{errors}");
+    assert!(stderr.contains("/nowhere/config"), "{stderr}");
 }
 
 #[test]
-fn requests_are_made_as_another_user_and_in_the_groups_that_are_named() {
-    let server = with_groups(&[]);
+fn sends_impersonation_headers() {
+    let server = server_with_groups(&[]);
     let arguments = [
         "groups",
         "--as",
@@ -111,8 +111,8 @@ fn requests_are_made_as_another_user_and_in_the_groups_that_are_named() {
         "--as-group",
         "dev",
     ];
-    let (code, _, errors) = run(&server, &arguments);
-    assert_eq!(code, 0, "{errors}");
+    let (code, _, stderr) = run(&server, &arguments);
+    assert_eq!(code, 0, "{stderr}");
     let headers = server.requests.recv().expect("a request").headers;
     for header in [
         "impersonate-user: jo",
@@ -124,18 +124,18 @@ fn requests_are_made_as_another_user_and_in_the_groups_that_are_named() {
             "{header}: {headers:?}"
         );
     }
-    let (code, _, errors) = run(&server, &["groups", "--as-group", "ops"]);
+    let (code, _, stderr) = run(&server, &["groups", "--as-group", "ops"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("needs --as"), "{errors}");
+    assert!(stderr.contains("needs --as"), "{stderr}");
 }
 
 #[test]
-fn an_api_server_that_does_not_answer_is_given_up_after_the_time_that_was_asked_for() {
+fn request_timeout_is_parsed_and_enforced() {
     let server = ApiServer::start(|_| None);
-    let (code, _, errors) = run(&server, &["groups", "--request-timeout", "50ms"]);
+    let (code, _, stderr) = run(&server, &["groups", "--request-timeout", "50ms"]);
     assert_eq!(code, 1);
-    assert!(errors.contains("silent for 50ms"), "{errors}");
-    for wrong in [
+    assert!(stderr.contains("silent for 50ms"), "{stderr}");
+    for invalid in [
         "soon",
         "",
         "5x",
@@ -145,89 +145,89 @@ fn an_api_server_that_does_not_answer_is_given_up_after_the_time_that_was_asked_
         "1m-5s",
         "99999999999999999999h",
     ] {
-        let (code, _, errors) = run(&server, &["groups", "--request-timeout", wrong]);
-        assert_eq!(code, 2, "{wrong}: {errors}");
+        let (code, _, stderr) = run(&server, &["groups", "--request-timeout", invalid]);
+        assert_eq!(code, 2, "{invalid}: {stderr}");
     }
-    let server = with_groups(&["wan"]);
-    for right in ["0", "90", "1m30s", "1.5h", "99999h"] {
-        let (code, _, errors) = run(&server, &["groups", "--request-timeout", right]);
-        assert_eq!((code, errors.as_str()), (0, ""), "{right}");
+    let server = server_with_groups(&["wan"]);
+    for valid in ["0", "90", "1m30s", "1.5h", "99999h"] {
+        let (code, _, stderr) = run(&server, &["groups", "--request-timeout", valid]);
+        assert_eq!((code, stderr.as_str()), (0, ""), "{valid}");
     }
 }
 
 #[test]
 fn a_proxy_is_taken_from_the_kubeconfig_and_from_the_environment() {
-    let server = with_groups(&["wan"]);
+    let server = server_with_groups(&["wan"]);
     let proxy = format!("http://{}", server.address);
-    let through = |command: &mut Command| {
+    let assert_proxied = |command: &mut Command| {
         command.env_remove("NO_PROXY").env_remove("no_proxy");
-        let (code, said, errors) = finish(command);
-        assert_eq!((code, errors.as_str()), (0, ""));
-        assert_eq!(said, "getvpngroup.getvpn.dev/wan\n");
+        let (code, stdout, stderr) = run_to_completion(command);
+        assert_eq!((code, stderr.as_str()), (0, ""));
+        assert_eq!(stdout, "getvpngroup.getvpn.dev/wan\n");
         let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
         assert!(lines[0].starts_with("CONNECT "), "{lines:?}");
     };
     let arguments = ["groups", "-o", "name"];
-    through(plugin(&server, &arguments).env("HTTPS_PROXY", &proxy));
+    assert_proxied(plugin(&server, &arguments).env("HTTPS_PROXY", &proxy));
     let file = server.kubeconfig(&format!(", proxy-url: '{proxy}'"));
-    through(Command::new(PLUGIN).args(arguments).env("KUBECONFIG", file));
+    assert_proxied(Command::new(PLUGIN).args(arguments).env("KUBECONFIG", file));
 }
 
 #[test]
-fn pods_are_named_as_kubectl_names_them() {
-    for (named, meant) in [
+fn resolves_pod_and_workload_references() {
+    for (named, expected_pod) in [
         ("web-0", "web-0"),
         ("pod/web-0", "web-0"),
         ("deployment/web", "web-1"),
         ("deploy/web", "web-1"),
         ("deployment.apps/web", "web-1"),
     ] {
-        let server = ApiServer::start(with_pods);
-        let (_, _, errors) = run(&server, &["encrypt-status", named]);
-        let asked = format!("/api/v1/namespaces/shop/pods/{meant}/exec?");
+        let server = ApiServer::start(serve_pods);
+        let (_, _, stderr) = run(&server, &["encrypt-status", named]);
+        let exec_path = format!("/api/v1/namespaces/shop/pods/{expected_pod}/exec?");
         let lines: Vec<String> = server.requests.try_iter().map(|it| it.line).collect();
         assert!(
-            lines.iter().any(|it| it.contains(&asked)),
-            "{named}: {lines:?} {errors}"
+            lines.iter().any(|it| it.contains(&exec_path)),
+            "{named}: {lines:?} {stderr}"
         );
     }
-    let server = ApiServer::start(with_pods);
-    let (code, _, errors) = run(&server, &["encrypt-status", "node/one"]);
+    let server = ApiServer::start(serve_pods);
+    let (code, _, stderr) = run(&server, &["encrypt-status", "node/one"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("unsupported kind"), "{errors}");
+    assert!(stderr.contains("unsupported kind"), "{stderr}");
 }
 
 #[test]
-fn status_needs_no_name_where_there_is_one_group() {
-    let (_, said, errors) = run(&with_groups(&["wan"]), &["status", "-o", "json"]);
-    assert!(said.contains("\"name\": \"wan\""), "{said} {errors}");
-    let (code, _, errors) = run(&with_groups(&["wan", "branches"]), &["status"]);
+fn status_defaults_to_the_only_group() {
+    let (_, stdout, stderr) = run(&server_with_groups(&["wan"]), &["status", "-o", "json"]);
+    assert!(stdout.contains("\"name\": \"wan\""), "{stdout} {stderr}");
+    let (code, _, stderr) = run(&server_with_groups(&["wan", "branches"]), &["status"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("name one of branches, wan"), "{errors}");
-    let (code, _, errors) = run(&with_groups(&[]), &["status"]);
+    assert!(stderr.contains("name one of branches, wan"), "{stderr}");
+    let (code, _, stderr) = run(&server_with_groups(&[]), &["status"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("groups -A"), "{errors}");
+    assert!(stderr.contains("groups -A"), "{stderr}");
 }
 
 #[test]
-fn groups_in_yaml_are_what_kubectl_apply_takes() {
-    let server = with_groups(&["wan", "branches"]);
-    let (code, said, _) = run(&server, &["groups", "-o", "yaml"]);
+fn group_yaml_is_valid_for_kubectl_apply() {
+    let server = server_with_groups(&["wan", "branches"]);
+    let (code, stdout, _) = run(&server, &["groups", "-o", "yaml"]);
     assert_eq!(code, 0);
-    for own in [
+    for field in [
         "ready",
         "senderIDsLeft",
         "managedFields",
         "resourceVersion: '5'",
         "uid",
     ] {
-        assert!(!said.contains(own), "{own}: {said}");
+        assert!(!stdout.contains(field), "{field}: {stdout}");
     }
-    let all: Value = serde_saphyr::from_str(&said).expect("YAML");
+    let all: Value = serde_saphyr::from_str(&stdout).expect("YAML");
     assert_eq!(all["kind"], "List");
     assert_eq!(all["items"][1]["metadata"]["name"], "branches");
-    let (_, said, _) = run(&server, &["groups", "getvpngroup/wan", "-o", "yaml"]);
-    let one: Value = serde_saphyr::from_str(&said).expect("YAML");
+    let (_, stdout, _) = run(&server, &["groups", "getvpngroup/wan", "-o", "yaml"]);
+    let one: Value = serde_saphyr::from_str(&stdout).expect("YAML");
     assert_eq!(one["kind"], "GetVpnGroup");
     let metadata = json!({"name": "wan", "namespace": "shop"});
     assert_eq!(one["metadata"], metadata);
@@ -235,10 +235,10 @@ fn groups_in_yaml_are_what_kubectl_apply_takes() {
 
 #[test]
 fn groups_in_json_have_all_fields_in_a_list_or_in_an_array() {
-    let server = with_groups(&["wan", "branches"]);
+    let server = server_with_groups(&["wan", "branches"]);
     let json = |arguments: &[&str]| -> Value {
-        let (_, said, errors) = run(&server, &[&["groups", "-o", "json"], arguments].concat());
-        serde_json::from_str(&said).expect(&errors)
+        let (_, stdout, stderr) = run(&server, &[&["groups", "-o", "json"], arguments].concat());
+        serde_json::from_str(&stdout).expect(&stderr)
     };
     let (list, array) = (json(&[]), json(&["--array"]));
     assert_eq!(list["items"], array);
@@ -255,22 +255,22 @@ fn groups_in_json_have_all_fields_in_a_list_or_in_an_array() {
 }
 
 #[test]
-fn an_empty_list_says_where_it_looked() {
-    let server = with_groups(&[]);
-    let (code, _, errors) = run(&server, &["groups"]);
+fn empty_list_reports_the_searched_namespace() {
+    let server = server_with_groups(&[]);
+    let (code, _, stderr) = run(&server, &["groups"]);
     assert_eq!(code, 0);
     assert_eq!(
-        errors,
+        stderr,
         "there are no groups in namespace `shop`; use -A to list all namespaces\n"
     );
-    let (_, said, errors) = run(&server, &["groups", "-o", "json"]);
-    let none: Value = serde_json::from_str(&said).expect("JSON");
+    let (_, stdout, stderr) = run(&server, &["groups", "-o", "json"]);
+    let none: Value = serde_json::from_str(&stdout).expect("JSON");
     assert_eq!(none["items"], json!([]));
-    assert_eq!(errors, "");
+    assert_eq!(stderr, "");
 }
 
 #[test]
-fn a_watched_list_goes_on_with_what_changes() {
+fn watch_prints_changed_rows() {
     let changed = Arc::new(AtomicBool::new(false));
     let server = ApiServer::start(move |line| {
         let mut wan = group("shop", "wan");
@@ -302,22 +302,22 @@ fn a_watched_list_goes_on_with_what_changes() {
 }
 
 #[test]
-fn a_name_that_does_not_exist_comes_with_the_one_that_was_meant() {
-    let server = with_groups(&["branches"]);
-    let (code, _, errors) = run(&server, &["status", "brunches"]);
+fn unknown_name_gets_a_suggestion() {
+    let server = server_with_groups(&["branches"]);
+    let (code, _, stderr) = run(&server, &["status", "brunches"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("did you mean `branches`?"), "{errors}");
-    let (_, _, errors) = run(&server, &["status", "lan"]);
-    assert!(errors.contains("add `-n other`"), "{errors}");
-    let (_, _, errors) = run(&server, &["stauts", "lan"]);
-    assert!(errors.contains("'status'"), "{errors}");
-    let server = ApiServer::start(with_pods);
-    let (_, _, errors) = run(&server, &["encrypt-status", "wbe-0"]);
-    assert!(errors.contains("did you mean `web-0`?"), "{errors}");
+    assert!(stderr.contains("did you mean `branches`?"), "{stderr}");
+    let (_, _, stderr) = run(&server, &["status", "lan"]);
+    assert!(stderr.contains("add `-n other`"), "{stderr}");
+    let (_, _, stderr) = run(&server, &["stauts", "lan"]);
+    assert!(stderr.contains("'status'"), "{stderr}");
+    let server = ApiServer::start(serve_pods);
+    let (_, _, stderr) = run(&server, &["encrypt-status", "wbe-0"]);
+    assert!(stderr.contains("did you mean `web-0`?"), "{stderr}");
 }
 
 #[test]
-fn what_the_api_server_says_is_told_without_debug_output() {
+fn api_errors_are_printed_without_debug_formatting() {
     let server = ApiServer::start(|_| {
         let message = "groups are forbidden";
         Some((
@@ -325,9 +325,9 @@ fn what_the_api_server_says_is_told_without_debug_output() {
             json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": message, "reason": "Forbidden", "code": 403}),
         ))
     });
-    let (code, _, errors) = run(&server, &["groups"]);
+    let (code, _, stderr) = run(&server, &["groups"]);
     assert_eq!(code, 1);
-    assert_eq!(errors, "error: cannot list groups: groups are forbidden\n");
+    assert_eq!(stderr, "error: cannot list groups: groups are forbidden\n");
     // Bind a port without listening, so that connections to it are refused.
     let port = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
     let port = port.expect("a socket");
@@ -339,20 +339,21 @@ fn what_the_api_server_says_is_told_without_debug_output() {
     let text = std::fs::read_to_string(&file).expect("kubeconfig");
     let text = text.replace(&server.address.to_string(), &address.to_string());
     std::fs::write(&file, text).expect("written");
-    let (_, _, errors) = finish(Command::new(PLUGIN).arg("groups").env("KUBECONFIG", file));
-    assert!(errors.contains("Connection refused"), "{errors}");
-    assert!(errors.contains(&address.to_string()), "{errors}");
+    let (_, _, stderr) =
+        run_to_completion(Command::new(PLUGIN).arg("groups").env("KUBECONFIG", file));
+    assert!(stderr.contains("Connection refused"), "{stderr}");
+    assert!(stderr.contains(&address.to_string()), "{stderr}");
 }
 
 #[test]
-fn names_are_completed_from_the_cluster_that_the_line_names() {
-    let server = with_groups(&["wan", "branches"]);
+fn completion_uses_the_kubeconfig_on_the_command_line() {
+    let server = server_with_groups(&["wan", "branches"]);
     let file = server.kubeconfig("");
     let file = format!("--kubeconfig={}", file.display());
     let complete = |words: &[&str]| {
         let mut command = Command::new(PLUGIN);
         command.args(["completion", "kubectl", "--"]).args(words);
-        finish(command.env("KUBECONFIG", "/nowhere")).1
+        run_to_completion(command.env("KUBECONFIG", "/nowhere")).1
     };
     assert_eq!(complete(&[&file, "status", ""]), "wan\nbranches\n:4\n");
     assert_eq!(complete(&[&file, "rekey", "w"]), "wan\n:4\n");
@@ -365,10 +366,10 @@ fn names_are_completed_from_the_cluster_that_the_line_names() {
 }
 
 #[test]
-fn policies_that_let_encrypted_packets_through_are_printed_as_kubectl_takes_them() {
+fn network_policies_prints_companion_policies_as_a_list() {
     let server = ApiServer::start(|line| {
         let path = line.split([' ', '?']).nth(1).unwrap_or_default();
-        let own = json!({ "app.kubernetes.io/name": "getvpn" });
+        let getvpn_labels = json!({ "app.kubernetes.io/name": "getvpn" });
         let policy = |name: &str, labels: &Value| {
             json!({
                 "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
@@ -377,31 +378,32 @@ fn policies_that_let_encrypted_packets_through_are_printed_as_kubectl_takes_them
             })
         };
         match path {
-            "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies" => {
-                list(&[policy("closed", &json!({})), policy("wan-ks", &own)])
-            }
+            "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies" => list(&[
+                policy("closed", &json!({})),
+                policy("wan-ks", &getvpn_labels),
+            ]),
             _ => list(&[]),
         }
     });
-    let (code, said, errors) = run(&server, &["network-policies", "-o", "json"]);
-    assert_eq!(code, 0, "{errors}");
-    let said: Value = serde_json::from_str(&said).expect("JSON");
-    let items = said["items"].as_array().expect("a list");
+    let (code, stdout, stderr) = run(&server, &["network-policies", "-o", "json"]);
+    assert_eq!(code, 0, "{stderr}");
+    let stdout: Value = serde_json::from_str(&stdout).expect("JSON");
+    let items = stdout["items"].as_array().expect("a list");
     assert_eq!(items.len(), 1, "getvpn's own policies get no companion");
     assert_eq!(items[0]["kind"], "NetworkPolicy");
     assert_eq!(items[0]["metadata"]["name"], "getvpn-closed");
     assert_eq!(items[0]["metadata"]["namespace"], "shop");
     // Expect a note, because no GroupMember enforces NetworkPolicies on the decrypted traffic.
-    assert!(errors.contains("networkPolicies: Enforce"), "{errors}");
+    assert!(stderr.contains("networkPolicies: Enforce"), "{stderr}");
 
-    let (_, said, _) = run(&server, &["netpol"]);
-    assert!(said.contains("kind: List"), "{said}");
+    let (_, stdout, _) = run(&server, &["netpol"]);
+    assert!(stdout.contains("kind: List"), "{stdout}");
 }
 
 #[test]
 fn diagnose_reports_an_invalid_group_and_checks_the_others() {
     let server = ApiServer::start(|line| {
-        if line.contains(GROUPS) {
+        if line.contains(GROUPS_PATH) {
             let mut invalid = group("shop", "lan");
             invalid["spec"]["rekey"] = json!({"transport": "Anycast"});
             list(&[invalid, group("shop", "wan")])

@@ -16,10 +16,10 @@ fn example(name: &str) -> PathBuf {
 
 /// Runs the plugin and returns its exit code, stdout and stderr.
 fn run(arguments: &[&str]) -> (i32, String, String) {
-    finish(Command::new(PLUGIN).args(arguments))
+    run_to_completion(Command::new(PLUGIN).args(arguments))
 }
 
-pub(crate) fn finish(command: &mut Command) -> (i32, String, String) {
+pub(crate) fn run_to_completion(command: &mut Command) -> (i32, String, String) {
     let output = loop {
         match command.output() {
             // Retry on ETXTBSY: a child forked by another test may still hold the newly written
@@ -30,7 +30,7 @@ pub(crate) fn finish(command: &mut Command) -> (i32, String, String) {
             output => break output.expect("the plugin runs"),
         }
     };
-    let text = |octets: Vec<u8>| String::from_utf8(octets).expect("text");
+    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
     (
         output.status.code().expect("no signal"),
         text(output.stdout),
@@ -39,7 +39,7 @@ pub(crate) fn finish(command: &mut Command) -> (i32, String, String) {
 }
 
 /// Runs `lab up` on a temporary file that contains `text`.
-fn up_with(text: &str) -> (i32, String) {
+fn run_lab_up(text: &str) -> (i32, String) {
     let directory = tempfile::tempdir().expect("directory");
     let file = directory.path().join("lab.yaml");
     std::fs::write(&file, text).expect("file");
@@ -59,24 +59,24 @@ fn help_shows_examples_and_version_is_one_line() {
 }
 
 #[test]
-fn the_rule_that_decides_about_a_packet_is_named() {
+fn explain_names_the_matching_rule() {
     let file = example("quickstart.yaml");
     let file = file.to_str().expect("text");
-    let (code, said, errors) = run(&["explain", "-f", file, "10.1.1.2", "10.1.2.2"]);
+    let (code, stdout, errors) = run(&["explain", "-f", file, "10.1.1.2", "10.1.2.2"]);
     assert_eq!((code, errors.as_str()), (0, ""));
     assert_eq!(
-        said,
+        stdout,
         "branch: rule `branches` of `branch-to-branch` encrypts it\n"
     );
-    let (_, said, _) = run(&["explain", "-f", file, "192.0.2.1", "10.1.2.2"]);
+    let (_, stdout, _) = run(&["explain", "-f", file, "192.0.2.1", "10.1.2.2"]);
     assert_eq!(
-        said,
+        stdout,
         "branch: no rule matches, so the packet is sent unencrypted\n"
     );
 }
 
 #[test]
-fn resources_come_from_standard_input_with_those_of_others_between_them() {
+fn reads_resources_from_stdin_and_skips_other_kinds() {
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let text =
         format!("apiVersion: v1\nkind: Secret\nmetadata: {{ name: branch-psk }}\n---\n{text}");
@@ -110,7 +110,7 @@ fn resources_come_from_standard_input_with_those_of_others_between_them() {
 }
 
 #[test]
-fn rules_that_never_match_are_named() {
+fn warns_about_shadowed_rules() {
     let good = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let hidden = "      destination: 10.1.0.0/16\n    - { name: late, action: Deny, source: 10.1.7.0/24, destination: 10.1.0.0/16 }\n";
     let text = good.replacen("      destination: 10.1.0.0/16\n", hidden, 1);
@@ -125,7 +125,7 @@ fn rules_that_never_match_are_named() {
 }
 
 #[test]
-fn completion_knows_every_command_but_not_the_hidden_one() {
+fn bash_completion_lists_lab_commands() {
     let (code, script, _) = run(&["completion", "bash"]);
     assert_eq!(code, 0);
     for command in [
@@ -142,14 +142,14 @@ fn completion_knows_every_command_but_not_the_hidden_one() {
 }
 
 #[test]
-fn kubectl_gets_candidates_with_descriptions_and_a_last_line_for_the_shell() {
+fn kubectl_completion_prints_candidates_and_directive() {
     let (code, program, _) = run(&["completion", "kubectl"]);
     assert_eq!(code, 0);
     let directory = tempfile::tempdir().expect("directory");
     let file = directory.path().join("kubectl_complete-getvpn");
     std::fs::write(&file, program).expect("file");
     // Directive `:4` disables file name completion, and `:0` allows it.
-    for (line, wanted) in [
+    for (line, expected) in [
         ("lab st", "status\tShow key servers, members and keys\n:4\n"),
         (
             "groups --all",
@@ -163,7 +163,7 @@ fn kubectl_gets_candidates_with_descriptions_and_a_last_line_for_the_shell() {
         ("status ", ":4\n"),
         ("lab multi", ":4\n"),
     ] {
-        let (code, said, errors) = finish(
+        let (code, stdout, errors) = run_to_completion(
             Command::new("/bin/sh")
                 .arg(&file)
                 .args(line.split(' '))
@@ -171,23 +171,24 @@ fn kubectl_gets_candidates_with_descriptions_and_a_last_line_for_the_shell() {
                 .env("PATH", Path::new(PLUGIN).parent().expect("a directory")),
         );
         assert_eq!((code, errors.as_str()), (0, ""), "{line}");
-        assert_eq!(said, wanted, "{line}");
+        assert_eq!(stdout, expected, "{line}");
     }
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn broken_pipe_is_not_an_error() {
     for arguments in [&["version"][..], &["completion", "bash"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let (code, _, errors) = finish(Command::new(PLUGIN).args(arguments).stdout(writer));
+        let (code, _, errors) =
+            run_to_completion(Command::new(PLUGIN).args(arguments).stdout(writer));
         assert_eq!((code, errors.as_str()), (0, ""), "{arguments:?}");
     }
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let mut refused = Command::new(PLUGIN);
-    refused.args(["explain", "-f", "/nowhere", "10.1.1.2", "10.1.2.2"]);
-    let (code, _, _) = finish(refused.stderr(writer));
+    let mut failing = Command::new(PLUGIN);
+    failing.args(["explain", "-f", "/nowhere", "10.1.1.2", "10.1.2.2"]);
+    let (code, _, _) = run_to_completion(failing.stderr(writer));
     assert_eq!(code, 2, "the exit code of the command, not of a panic");
 }
 
@@ -221,7 +222,7 @@ fn version_and_explain_print_json() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
+fn missing_file_error_includes_the_path() {
     let (code, _, errors) = run(&["lab", "up", "-f", "/nowhere/group.yaml"]);
     assert_eq!(code, 2, "{errors}");
     assert!(
@@ -231,7 +232,7 @@ fn a_file_that_is_not_there_is_named() {
 }
 
 #[test]
-fn what_the_operator_would_not_accept_is_refused_with_object_field_and_remedy() {
+fn invalid_resources_are_rejected_with_object_and_cause() {
     let good = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let stray = good.replacen(
         "groupRef:\n    name: branch",
@@ -239,7 +240,7 @@ fn what_the_operator_would_not_accept_is_refused_with_object_field_and_remedy() 
         1,
     );
     assert_ne!(stray, good);
-    let (code, errors) = up_with(&stray);
+    let (code, errors) = run_lab_up(&stray);
     assert_eq!(code, 2, "{errors}");
     assert!(
         errors.contains("SecurityAssociation `branch-to-branch`"),
@@ -253,7 +254,7 @@ fn what_the_operator_would_not_accept_is_refused_with_object_field_and_remedy() 
     assert!(first.contains("brunch"), "the cause comes first: {errors}");
 
     let (_, member_alone) = good.rsplit_once("---\n").expect("several documents");
-    let (code, errors) = up_with(member_alone);
+    let (code, errors) = run_lab_up(member_alone);
     assert_eq!(code, 2, "{errors}");
     assert!(
         errors.contains("there is no GetVpnGroup in this file"),
@@ -262,12 +263,12 @@ fn what_the_operator_would_not_accept_is_refused_with_object_field_and_remedy() 
 }
 
 #[test]
-fn a_wrong_lab_annotation_says_what_it_may_be() {
+fn invalid_lab_annotation_error_lists_allowed_values() {
     let good = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     for wrong in ["\"0\"", "\"four\"", "\"m-1,x\"", "\"2000\""] {
         let text = good.replace("members: \"4\"", &format!("members: {wrong}"));
         assert_ne!(text, good);
-        let (code, errors) = up_with(&text);
+        let (code, errors) = run_lab_up(&text);
         assert_eq!(code, 2, "{errors}");
         assert!(
             errors.contains("it must be a number from 1 to 1000, or names"),
@@ -279,14 +280,14 @@ fn a_wrong_lab_annotation_says_what_it_may_be() {
         "metadata:\n  annotations: {lab.getvpn.dev/time-scale: \"20\"}\n",
         1,
     );
-    let (code, errors) = up_with(&text);
+    let (code, errors) = run_lab_up(&text);
     assert_eq!(code, 2, "{errors}");
     assert!(errors.contains("above 0 and at most 1"), "{errors}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_name_that_could_leave_the_state_directory_is_refused() {
+fn rejects_lab_names_that_could_escape_the_state_directory() {
     for name in ["../x", "A", ""] {
         let (code, _, errors) = run(&["lab", "down", "--name", name]);
         assert_eq!(code, 2, "{name}: {errors}");
@@ -296,7 +297,7 @@ fn a_name_that_could_leave_the_state_directory_is_refused() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_lab_that_is_not_up_is_said_to_be_so() {
+fn reports_lab_that_is_not_running() {
     let (code, _, errors) = run(&["lab", "status", "--name", "never-started"]);
     assert_eq!(code, 2, "{errors}");
     assert!(errors.contains("no lab `never-started` is up"), "{errors}");
@@ -308,8 +309,8 @@ fn a_lab_that_is_not_up_is_said_to_be_so() {
 
 #[test]
 #[ignore = "needs root"]
-fn root_without_its_capabilities_is_told_which_one_is_missing() {
-    let (code, _, errors) = finish(
+fn reports_missing_capability_for_root() {
+    let (code, _, errors) = run_to_completion(
         Command::new("setpriv")
             .args(["--bounding-set", "-sys_admin", PLUGIN, "lab", "up", "-f"])
             .arg(example("quickstart.yaml")),
@@ -323,19 +324,19 @@ fn root_without_its_capabilities_is_told_which_one_is_missing() {
 
 #[test]
 #[ignore = "needs root"]
-fn programs_of_the_product_are_found_on_the_path() {
+fn getvpn_binaries_are_found_on_path() {
     let home = tempfile::tempdir().expect("directory");
-    let (own, others) = (home.path().join("own"), home.path().join("others"));
-    std::fs::create_dir(&own).expect("directory");
-    std::fs::create_dir(&others).expect("directory");
-    let plugin = own.join("kubectl-getvpn");
+    let (plugin_dir, path_dir) = (home.path().join("own"), home.path().join("others"));
+    std::fs::create_dir(&plugin_dir).expect("directory");
+    std::fs::create_dir(&path_dir).expect("directory");
+    let plugin = plugin_dir.join("kubectl-getvpn");
     std::fs::copy(PLUGIN, &plugin).expect("copy");
-    std::fs::write(others.join("keyserver"), "").expect("written");
-    let (code, _, errors) = finish(
+    std::fs::write(path_dir.join("keyserver"), "").expect("written");
+    let (code, _, errors) = run_to_completion(
         Command::new(&plugin)
             .args(["lab", "up", "-f"])
             .arg(example("quickstart.yaml"))
-            .env("PATH", &others)
+            .env("PATH", &path_dir)
             .env_remove("GETVPN_BIN_DIR"),
     );
     assert_eq!(code, 2, "{errors}");
@@ -348,9 +349,9 @@ fn programs_of_the_product_are_found_on_the_path() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_missing_program_of_the_product_is_named_with_the_way_to_get_it() {
+fn missing_binary_error_explains_how_to_build_it() {
     let empty = tempfile::tempdir().expect("directory");
-    let (code, _, errors) = finish(
+    let (code, _, errors) = run_to_completion(
         Command::new(PLUGIN)
             .args([Path::new("lab"), Path::new("up"), Path::new("-f")])
             .arg(example("quickstart.yaml"))

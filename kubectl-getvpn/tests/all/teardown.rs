@@ -13,22 +13,22 @@ use nix::unistd::Pid;
 use test_support::wait_until;
 use testbed::address::NodeAddresses;
 use testbed::name::LabName;
-use testbed::network::{self, Attachment, Cut};
+use testbed::network::{self, Attachment, PartitionScope};
 use testbed::{down, namespace};
 
 /// Path of the plugin binary under test.
 const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-getvpn");
 
 /// Timeout for each wait in these tests.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time to wait before concluding that a datagram was not delivered.
-const MOMENT: Duration = Duration::from_millis(300);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A lab that is torn down on drop.
-struct Lab(LabName);
+struct TestLab(LabName);
 
-impl Lab {
+impl TestLab {
     fn new(name: &str) -> Self {
         let lab = Self(name.parse().expect("name"));
         down::down(&lab.0).expect("a clean start");
@@ -38,11 +38,11 @@ impl Lab {
     fn assert_nothing_is_left(&self) {
         assert_eq!(namespace::list(&self.0), Vec::<String>::new());
         assert!(!self.0.directory().exists());
-        assert!(!down::remaining().contains(&self.0));
+        assert!(!down::existing_labs().contains(&self.0));
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestLab {
     fn drop(&mut self) {
         // Ignore errors, because a panic here would mask the test's own failure.
         let _ = down::down(&self.0);
@@ -50,7 +50,7 @@ impl Drop for Lab {
 }
 
 /// Creates a directory with stub `keyserver` and `gm-sidecar` binaries that only sleep.
-fn idle_programs() -> tempfile::TempDir {
+fn stub_binaries() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("directory");
     for name in ["keyserver", "gm-sidecar"] {
         let path = directory.path().join(name);
@@ -61,13 +61,13 @@ fn idle_programs() -> tempfile::TempDir {
     directory
 }
 
-fn start_up(lab: &Lab, programs: &Path) -> Child {
+fn spawn_lab_up(lab: &TestLab, binaries: &Path) -> Child {
     let example: PathBuf =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/quickstart.yaml");
     Command::new(PLUGIN)
         .args(["lab", "up", "--name", lab.0.as_str(), "-f"])
         .arg(example)
-        .env("GETVPN_BIN_DIR", programs)
+        .env("GETVPN_BIN_DIR", binaries)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -75,7 +75,7 @@ fn start_up(lab: &Lab, programs: &Path) -> Child {
         .expect("the plugin runs")
 }
 
-fn take_down(lab: &Lab) -> (bool, String) {
+fn run_lab_down(lab: &TestLab) -> (bool, String) {
     let output = Command::new(PLUGIN)
         .args(["lab", "down", "--name", lab.0.as_str()])
         .output()
@@ -92,7 +92,7 @@ fn nodes() -> [(&'static str, NodeAddresses); 3] {
     ]
 }
 
-fn build(lab: &Lab) {
+fn build_network(lab: &TestLab) {
     let nodes = nodes();
     let attachments: Vec<Attachment<'_>> = nodes
         .iter()
@@ -105,19 +105,21 @@ fn build(lab: &Lab) {
 }
 
 /// Binds a UDP socket inside a node's network namespace.
-fn socket(lab: &Lab, node: &str, address: SocketAddr) -> UdpSocket {
-    let socket = namespace::inside(&lab.0.namespace(node), || {
+fn socket(lab: &TestLab, node: &str, address: SocketAddr) -> UdpSocket {
+    let socket = namespace::run_in(&lab.0.namespace(node), || {
         Ok(UdpSocket::bind(address).expect("bind"))
     })
     .expect("namespace");
-    socket.set_read_timeout(Some(MOMENT)).expect("socket");
+    socket
+        .set_read_timeout(Some(RECEIVE_TIMEOUT))
+        .expect("socket");
     socket
 }
 
 /// Sends a datagram and returns whether it arrives within `RECEIVE_TIMEOUT`.
-fn arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
-    static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+fn datagram_arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
+    static NEXT_SEQUENCE: AtomicU32 = AtomicU32::new(0);
+    let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let target = to.local_addr().expect("address");
     from.send_to(&number, target).expect("send");
     let mut buffer = [0; 16];
@@ -132,15 +134,15 @@ fn arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
 
 /// Retries until a datagram from `from` arrives at `to`. Links take time to come up, especially on
 /// a busy machine.
-fn reaches(from: &UdpSocket, to: &UdpSocket) {
-    wait_until("a datagram to arrive", || arrives(from, to));
+fn wait_until_reachable(from: &UdpSocket, to: &UdpSocket) {
+    wait_until("a datagram to arrive", || datagram_arrives(from, to));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nodes_reach_each_other_through_the_core_unless_they_are_cut() {
-    let lab = Lab::new("test-network");
-    build(&lab);
+fn nodes_reach_each_other_unless_partitioned() {
+    let lab = TestLab::new("test-network");
+    build_network(&lab);
     let [(_, server), (_, first), (_, second)] = nodes();
     for (a, b, c) in [
         (server.ipv4.into(), first.ipv4.into(), second.ipv4.into()),
@@ -149,21 +151,22 @@ fn nodes_reach_each_other_through_the_core_unless_they_are_cut() {
         let server = socket(&lab, "ks-0", SocketAddr::new(a, 7000));
         let first = socket(&lab, "m-1", SocketAddr::new(b, 7000));
         let second = socket(&lab, "m-2", SocketAddr::new(c, 7000));
-        reaches(&first, &second);
-        reaches(&second, &server);
+        wait_until_reachable(&first, &second);
+        wait_until_reachable(&second, &server);
 
-        network::partition(&lab.0, Cut::Pair("m-1", "m-2")).expect("cut");
-        network::partition(&lab.0, Cut::Pair("m-1", "m-2")).expect("partitioning is idempotent");
-        assert!(!arrives(&first, &second) && !arrives(&second, &first));
-        reaches(&first, &server);
-        network::join(&lab.0, Cut::Pair("m-2", "m-1")).expect("join");
-        reaches(&first, &second);
+        network::partition(&lab.0, PartitionScope::Pair("m-1", "m-2")).expect("cut");
+        network::partition(&lab.0, PartitionScope::Pair("m-1", "m-2"))
+            .expect("partitioning is idempotent");
+        assert!(!datagram_arrives(&first, &second) && !datagram_arrives(&second, &first));
+        wait_until_reachable(&first, &server);
+        network::heal(&lab.0, PartitionScope::Pair("m-2", "m-1")).expect("join");
+        wait_until_reachable(&first, &second);
 
-        network::partition(&lab.0, Cut::Node("m-1")).expect("cut");
-        assert!(!arrives(&first, &server) && !arrives(&second, &first));
-        network::join_all(&lab.0).expect("join");
-        reaches(&first, &server);
-        reaches(&second, &first);
+        network::partition(&lab.0, PartitionScope::Node("m-1")).expect("cut");
+        assert!(!datagram_arrives(&first, &server) && !datagram_arrives(&second, &first));
+        network::heal_all(&lab.0).expect("join");
+        wait_until_reachable(&first, &server);
+        wait_until_reachable(&second, &first);
     }
     assert!(down::down(&lab.0).expect("down"));
     lab.assert_nothing_is_left();
@@ -173,8 +176,8 @@ fn nodes_reach_each_other_through_the_core_unless_they_are_cut() {
 #[test]
 #[ignore = "needs root"]
 fn multicast_reaches_every_other_node_once() {
-    let lab = Lab::new("test-multicast");
-    build(&lab);
+    let lab = TestLab::new("test-multicast");
+    build_network(&lab);
     let directory = tempfile::tempdir().expect("directory");
     let ready = directory.path().join("ready");
     let mut router = Command::new("ip")
@@ -188,7 +191,7 @@ fn multicast_reaches_every_other_node_once() {
     let group = Ipv4Addr::new(239, 192, 1, 1);
     let listen = |node: &str| {
         let socket = socket(&lab, node, SocketAddr::new(group.into(), 7001));
-        let joined = namespace::inside(&lab.0.namespace(node), || {
+        let joined = namespace::run_in(&lab.0.namespace(node), || {
             Ok(socket.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED))
         });
         joined.expect("namespace").expect("join");
@@ -204,16 +207,20 @@ fn multicast_reaches_every_other_node_once() {
     // Wait for the links first, because the multicast datagram is sent only once.
     for (node, addresses) in [("ks-0", server), ("m-2", member)] {
         let other = socket(&lab, node, SocketAddr::new(addresses.ipv4.into(), 7003));
-        reaches(&sender, &other);
+        wait_until_reachable(&sender, &other);
     }
     sender.set_multicast_ttl_v4(8).expect("TTL");
     sender.send_to(b"all", (group, 7001)).expect("send");
     let mut buffer = [0; 16];
     for listener in &listeners {
-        listener.set_read_timeout(Some(LIMIT)).expect("socket");
+        listener
+            .set_read_timeout(Some(WAIT_TIMEOUT))
+            .expect("socket");
         let (length, source) = listener.recv_from(&mut buffer).expect("multicast arrives");
         assert_eq!((length, source), (3, sender.local_addr().expect("address")));
-        listener.set_read_timeout(Some(MOMENT)).expect("socket");
+        listener
+            .set_read_timeout(Some(RECEIVE_TIMEOUT))
+            .expect("socket");
         assert!(
             listener.recv_from(&mut buffer).is_err(),
             "multicast arrives only once"
@@ -225,18 +232,15 @@ fn multicast_reaches_every_other_node_once() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_crash_of_up_halfway_leaves_nothing_after_down() {
-    let lab = Lab::new("test-crash");
-    let programs = idle_programs();
-    let mut up = start_up(&lab, programs.path());
+fn lab_down_cleans_up_after_crashed_lab_up() {
+    let lab = TestLab::new("test-crash");
+    let binaries = stub_binaries();
+    let mut up = spawn_lab_up(&lab, binaries.path());
     let idle = || {
         let all = namespace::list(&lab.0);
         let (core, nodes): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|name| name.ends_with("core"));
-        (
-            namespace::processes(&core).len(),
-            namespace::processes(&nodes),
-        )
+        (namespace::pids(&core).len(), namespace::pids(&nodes))
     };
     // Wait until the multicast router and three key servers are running.
     wait_until("the key servers", || idle().0 >= 1 && idle().1.len() == 3);
@@ -249,34 +253,34 @@ fn a_crash_of_up_halfway_leaves_nothing_after_down() {
         "key servers outlive the command that started them"
     );
 
-    let mut second = start_up(&lab, programs.path());
+    let mut second = spawn_lab_up(&lab, binaries.path());
     assert_eq!(
         second.wait().expect("wait").code(),
         Some(2),
         "the name is taken"
     );
 
-    let (ended, text) = take_down(&lab);
-    assert!(ended && text.contains("is gone"), "{text}");
+    let (succeeded, text) = run_lab_down(&lab);
+    assert!(succeeded && text.contains("is gone"), "{text}");
     lab.assert_nothing_is_left();
     for pid in running {
         let alive = std::fs::read_to_string(format!("/proc/{pid}/stat"))
             .is_ok_and(|stat| !stat.contains(") Z "));
         assert!(!alive, "process {pid} still runs");
     }
-    let (ended, text) = take_down(&lab);
-    assert!(ended && text.contains("was not up"), "{text}");
+    let (succeeded, text) = run_lab_down(&lab);
+    assert!(succeeded && text.contains("was not up"), "{text}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_interrupted_up_leaves_nothing() {
-    let lab = Lab::new("test-ctrl-c");
-    let programs = idle_programs();
+fn interrupted_lab_up_cleans_up() {
+    let lab = TestLab::new("test-ctrl-c");
+    let binaries = stub_binaries();
     for signal in [Signal::SIGINT, Signal::SIGHUP] {
-        let mut up = start_up(&lab, programs.path());
+        let mut up = spawn_lab_up(&lab, binaries.path());
         wait_until("processes", || {
-            !namespace::processes(&namespace::list(&lab.0)).is_empty()
+            !namespace::pids(&namespace::list(&lab.0)).is_empty()
         });
         let pid = Pid::from_raw(up.id().try_into().expect("a process id"));
         kill(pid, signal).expect("signalled");
@@ -287,27 +291,30 @@ fn an_interrupted_up_leaves_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_record_of_another_version_is_called_so() {
-    let lab = Lab::new("test-version");
+fn reports_state_file_from_another_version() {
+    let lab = TestLab::new("test-version");
     std::fs::create_dir_all(lab.0.directory()).expect("directory");
     std::fs::write(lab.0.state_file(), r#"{"format": 0}"#).expect("record");
     let output = Command::new(PLUGIN)
         .args(["lab", "status", "--name", lab.0.as_str()])
         .output()
         .expect("the plugin runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("another version of this program"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        stderr.contains("another version of this program"),
+        "{stderr}"
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn down_finds_a_lab_whose_record_was_lost() {
-    let lab = Lab::new("test-lost");
-    let programs = idle_programs();
-    let mut up = start_up(&lab, programs.path());
+fn lab_down_works_without_state_file() {
+    let lab = TestLab::new("test-lost");
+    let binaries = stub_binaries();
+    let mut up = spawn_lab_up(&lab, binaries.path());
     wait_until("the state file", || lab.0.state_file().exists());
     wait_until("processes", || {
-        !namespace::processes(&namespace::list(&lab.0)).is_empty()
+        !namespace::pids(&namespace::list(&lab.0)).is_empty()
     });
     up.kill().expect("kill");
     up.wait().expect("wait");
@@ -315,22 +322,22 @@ fn down_finds_a_lab_whose_record_was_lost() {
     wait_until("the state directory to be removed", || {
         std::fs::remove_dir_all(lab.0.directory()).is_ok()
     });
-    let (ended, text) = take_down(&lab);
-    assert!(ended && text.contains("is gone"), "{text}");
+    let (succeeded, text) = run_lab_down(&lab);
+    assert!(succeeded && text.contains("is gone"), "{text}");
     lab.assert_nothing_is_left();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_server_that_ends_at_once_ends_up_with_its_log_and_nothing_is_left() {
-    let lab = Lab::new("test-ended");
-    let programs = idle_programs();
+fn lab_up_prints_log_and_cleans_up_when_key_server_exits() {
+    let lab = TestLab::new("test-ended");
+    let binaries = stub_binaries();
     let broken = "#!/bin/sh\necho the disk is full >&2\nexit 11\n";
-    std::fs::write(programs.path().join("keyserver"), broken).expect("write");
+    std::fs::write(binaries.path().join("keyserver"), broken).expect("write");
     let output = Command::new(PLUGIN)
         .args(["lab", "up", "--name", lab.0.as_str(), "-f"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/quickstart.yaml"))
-        .env("GETVPN_BIN_DIR", programs.path())
+        .env("GETVPN_BIN_DIR", binaries.path())
         .output()
         .expect("the plugin runs");
     let text = String::from_utf8_lossy(&output.stderr);
@@ -344,10 +351,10 @@ fn a_key_server_that_ends_at_once_ends_up_with_its_log_and_nothing_is_left() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_labs_live_side_by_side() {
-    let (first, second) = (Lab::new("test-one"), Lab::new("test-one-more"));
-    build(&first);
-    build(&second);
+fn tearing_down_one_lab_leaves_another_intact() {
+    let (first, second) = (TestLab::new("test-one"), TestLab::new("test-one-more"));
+    build_network(&first);
+    build_network(&second);
     down::down(&first.0).expect("down");
     first.assert_nothing_is_left();
     assert_eq!(namespace::list(&second.0).len(), 4);

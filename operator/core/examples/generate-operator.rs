@@ -6,20 +6,20 @@ use std::path::Path;
 
 use operator_core::rbac::{RULES, Rule, Scope};
 
-const ORIGIN: &str = "operator/core/src/rbac.rs by `cargo xtask generate`. Do not edit.";
+const GENERATED_FROM: &str = "operator/core/src/rbac.rs by `cargo xtask generate`. Do not edit.";
 
 fn main() -> std::io::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     fs::write(
         root.join("charts/getvpn/templates/rbac/operator.yaml"),
-        template(),
+        render_template(),
     )?;
-    fs::write(root.join("docs/reference/rbac.md"), page())
+    fs::write(root.join("docs/reference/rbac.md"), render_reference_page())
 }
 
 /// A Role or ClusterRole to render together with its binding.
 struct Role<'a> {
-    cluster: bool,
+    is_cluster_role: bool,
     name: &'a str,
     /// Template expression for the namespace. Unused for a ClusterRole.
     namespace: &'a str,
@@ -28,46 +28,51 @@ struct Role<'a> {
     rules: String,
 }
 
-fn template() -> String {
-    let everywhere = format!(
+fn render_template() -> String {
+    let cluster_rules = format!(
         "{}  {{{{- if not .Values.watchNamespaces }}}}\n{}{}  {{{{- end }}}}\n",
-        rules(Scope::Cluster),
-        rules(Scope::AllNamespaces),
-        rules(Scope::Watched)
+        render_rules(Scope::Cluster),
+        render_rules(Scope::AllNamespaces),
+        render_rules(Scope::Watched)
     );
-    let mut text =
-        format!("{{{{- /* Generated from {ORIGIN} */}}}}\n{{{{- if .Values.rbac.create }}}}\n");
-    text.push_str(&role(&Role {
-        cluster: true,
+    let mut text = format!(
+        "{{{{- /* Generated from {GENERATED_FROM} */}}}}\n{{{{- if .Values.rbac.create }}}}\n"
+    );
+    text.push_str(&render_role(&Role {
+        is_cluster_role: true,
         name: "getvpn-operator",
         namespace: "",
         root: ".",
-        rules: everywhere,
+        rules: cluster_rules,
     }));
     text.push_str("---\n");
-    text.push_str(&role(&Role {
-        cluster: false,
+    text.push_str(&render_role(&Role {
+        is_cluster_role: false,
         name: "getvpn-operator",
         namespace: ".Release.Namespace",
         root: ".",
-        rules: rules(Scope::Own),
+        rules: render_rules(Scope::Own),
     }));
     text.push_str("{{- range .Values.watchNamespaces }}\n---\n");
-    text.push_str(&role(&Role {
-        cluster: false,
+    text.push_str(&render_role(&Role {
+        is_cluster_role: false,
         name: "getvpn-operator-groups",
         namespace: ".",
         root: "$",
-        rules: rules(Scope::Watched),
+        rules: render_rules(Scope::Watched),
     }));
     text.push_str("{{- end }}\n{{- end }}\n");
     text
 }
 
-fn role(role: &Role<'_>) -> String {
-    let kind = if role.cluster { "ClusterRole" } else { "Role" };
+fn render_role(role: &Role<'_>) -> String {
+    let kind = if role.is_cluster_role {
+        "ClusterRole"
+    } else {
+        "Role"
+    };
     let mut metadata = format!("metadata:\n  name: {}\n", role.name);
-    if !role.cluster {
+    if !role.is_cluster_role {
         let _ = writeln!(metadata, "  namespace: {{{{ {} }}}}", role.namespace);
     }
     let root = role.root;
@@ -87,28 +92,32 @@ fn role(role: &Role<'_>) -> String {
     )
 }
 
-fn rules(scope: Scope) -> String {
+fn render_rules(scope: Scope) -> String {
     let mut text = String::new();
     for rule in RULES.iter().filter(|rule| rule.scope == scope) {
-        let _ = writeln!(text, "  # {}.", capital(rule.reason));
-        let _ = writeln!(text, "  - apiGroups:\n      - {}", quoted(rule.group));
-        list(&mut text, "resources", rule.resources);
+        let _ = writeln!(text, "  # {}.", capitalize(rule.reason));
+        let _ = writeln!(
+            text,
+            "  - apiGroups:\n      - {}",
+            quote_if_empty(rule.group)
+        );
+        write_yaml_list(&mut text, "resources", rule.resources);
         if !rule.names.is_empty() {
-            list(&mut text, "resourceNames", rule.names);
+            write_yaml_list(&mut text, "resourceNames", rule.names);
         }
-        list(&mut text, "verbs", rule.verbs);
+        write_yaml_list(&mut text, "verbs", rule.verbs);
     }
     text
 }
 
-fn list(text: &mut String, field: &str, words: &[&str]) {
+fn write_yaml_list(text: &mut String, field: &str, items: &[&str]) {
     let _ = writeln!(text, "    {field}:");
-    for word in words {
-        let _ = writeln!(text, "      - {}", quoted(word));
+    for item in items {
+        let _ = writeln!(text, "      - {}", quote_if_empty(item));
     }
 }
 
-fn quoted(word: &str) -> String {
+fn quote_if_empty(word: &str) -> String {
     if word.is_empty() {
         "\"\"".to_owned()
     } else {
@@ -116,7 +125,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-fn capital(sentence: &str) -> String {
+fn capitalize(sentence: &str) -> String {
     let mut letters = sentence.chars();
     letters
         .next()
@@ -124,9 +133,9 @@ fn capital(sentence: &str) -> String {
         .unwrap_or_default()
 }
 
-fn page() -> String {
+fn render_reference_page() -> String {
     let mut text = format!(
-        "<!-- Generated from {ORIGIN} -->\n\n\
+        "<!-- Generated from {GENERATED_FROM} -->\n\n\
          # Permissions of the operator\n\n\
          Everything the operator may do, and why. The Helm chart and the Kustomize base generate \
          their roles from this table.\n\n\
@@ -151,13 +160,13 @@ fn page() -> String {
             "\n## {title}\n\n| API group | Resources | Verbs | What for |\n|---|---|---|---|\n"
         );
         for rule in RULES.iter().filter(|rule| rule.scope == scope) {
-            let _ = writeln!(text, "{}", row(rule));
+            let _ = writeln!(text, "{}", render_table_row(rule));
         }
     }
     text
 }
 
-fn row(rule: &Rule) -> String {
+fn render_table_row(rule: &Rule) -> String {
     let code = |words: &[&str]| {
         words
             .iter()
@@ -177,6 +186,6 @@ fn row(rule: &Rule) -> String {
     format!(
         "| {group} | {resources} | {} | {} |",
         code(rule.verbs),
-        capital(rule.reason)
+        capitalize(rule.reason)
     )
 }

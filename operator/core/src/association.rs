@@ -5,8 +5,10 @@ use crds::policy::{Action, GroupPolicy};
 use crds::v1alpha1::{AcceptedBy, SecurityAssociation, SecurityAssociationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::conditions::{Finding, READY, STALLED, conditions, turned, whole_seconds};
-use crate::events::{self, Notice};
+use crate::conditions::{
+    ConditionUpdate, READY, STALLED, build_conditions, find_transition, truncate_to_seconds,
+};
+use crate::events::{self, PendingEvent};
 use crate::group::name;
 use crate::policy::revision;
 use crate::rejection::Rejection;
@@ -16,7 +18,7 @@ pub const ACCEPTED: &str = "Accepted";
 
 /// The result of validating a SecurityAssociation.
 #[derive(Clone, Debug)]
-pub enum Outcome<'a> {
+pub enum AssociationOutcome<'a> {
     /// The SecurityAssociation is part of `policy`, possibly with warnings.
     Accepted {
         policy: &'a GroupPolicy,
@@ -28,29 +30,29 @@ pub enum Outcome<'a> {
     /// The message lists those members.
     MembersTooOld(String),
     /// The referenced group was rejected as a whole.
-    GroupNotServed(&'a Rejection),
+    GroupRejected(&'a Rejection),
 }
 
 pub fn status(
     association: &SecurityAssociation,
-    outcome: &Outcome<'_>,
+    outcome: &AssociationOutcome<'_>,
     now: &Time,
 ) -> SecurityAssociationStatus {
     let previous = association.status.as_ref();
     let generation = association.metadata.generation.unwrap_or(0);
-    let own = name(&association.metadata);
-    let mut findings = Vec::new();
+    let association_name = name(&association.metadata);
+    let mut updates = Vec::new();
     let mut accepted_by = None;
     let mut permits = 0;
     match outcome {
-        Outcome::Accepted { policy, warnings } => {
+        AssociationOutcome::Accepted { policy, warnings } => {
             let message = if warnings.is_empty() {
                 format!("part of the policy of `{}`", policy.name)
             } else {
                 warnings.join("; ")
             };
-            findings.push(Finding::new(READY, true, "Ready", message.clone()));
-            findings.push(Finding::new(ACCEPTED, true, "Accepted", message));
+            updates.push(ConditionUpdate::new(READY, true, "Ready", message.clone()));
+            updates.push(ConditionUpdate::new(ACCEPTED, true, "Accepted", message));
             accepted_by = Some(AcceptedBy {
                 group: policy.name.clone(),
                 policy_revision: revision(policy),
@@ -58,17 +60,17 @@ pub fn status(
             permits = policy
                 .security_associations
                 .iter()
-                .filter(|part| part.name == own)
+                .filter(|part| part.name == association_name)
                 .flat_map(|part| &part.rules)
                 .filter(|rule| rule.action == Action::Permit)
                 .count();
         }
-        Outcome::Rejected(rejection) => {
-            refuse(&mut findings, rejection, rejection.message.clone());
+        AssociationOutcome::Rejected(rejection) => {
+            push_rejection(&mut updates, rejection, rejection.message.clone());
         }
-        Outcome::MembersTooOld(message) => {
+        AssociationOutcome::MembersTooOld(message) => {
             for condition in [READY, ACCEPTED] {
-                findings.push(Finding::new(
+                updates.push(ConditionUpdate::new(
                     condition,
                     false,
                     "SidecarTooOld",
@@ -76,20 +78,20 @@ pub fn status(
                 ));
             }
         }
-        Outcome::GroupNotServed(rejection) => {
+        AssociationOutcome::GroupRejected(rejection) => {
             let group = &association.spec.group_ref.name;
             let message = format!("group `{group}` is not served: {}", rejection.message);
-            refuse(&mut findings, rejection, message);
+            push_rejection(&mut updates, rejection, message);
         }
     }
     let permits = i32::try_from(permits).unwrap_or(i32::MAX);
     SecurityAssociationStatus {
         observed_generation: generation,
-        conditions: conditions(
-            &findings,
+        conditions: build_conditions(
+            &updates,
             previous.map_or(&[], |previous| &previous.conditions),
             generation,
-            &whole_seconds(now),
+            &truncate_to_seconds(now),
         ),
         permit_rules: permits,
         security_associations: permits.saturating_mul(2),
@@ -99,25 +101,35 @@ pub fn status(
 
 /// Returns an Event if the SecurityAssociation is newly rejected, or is rejected for a different
 /// reason than in `before`.
-pub fn notice(
+pub fn rejection_event(
     before: Option<&SecurityAssociationStatus>,
     after: &SecurityAssociationStatus,
-) -> Option<Notice> {
+) -> Option<PendingEvent> {
     let before = before.map_or(&[][..], |before| before.conditions.as_slice());
-    let refused = turned(before, &after.conditions, ACCEPTED, "False")?;
+    let rejected = find_transition(before, &after.conditions, ACCEPTED, "False")?;
     let reason = events::Reason::ResourceRefused;
-    Some(Notice::of(reason, "Validate", refused))
+    Some(PendingEvent::from_condition(reason, "Validate", rejected))
 }
 
-fn refuse(findings: &mut Vec<Finding>, rejection: &Rejection, message: String) {
+fn push_rejection(updates: &mut Vec<ConditionUpdate>, rejection: &Rejection, message: String) {
     let reason = rejection.reason.as_str();
     let message = format!("{}: {message}", rejection.field);
-    findings.push(Finding::new(READY, false, reason, message.clone()));
-    findings.push(Finding::new(ACCEPTED, false, reason, message.clone()));
+    updates.push(ConditionUpdate::new(READY, false, reason, message.clone()));
+    updates.push(ConditionUpdate::new(
+        ACCEPTED,
+        false,
+        reason,
+        message.clone(),
+    ));
     // Only an invalid reference sets `Stalled`. Other rejections may clear when another object is
     // created or changed.
-    if rejection.is_of_reference() {
-        findings.push(Finding::new(STALLED, true, "InvalidReference", message));
+    if rejection.is_invalid_reference() {
+        updates.push(ConditionUpdate::new(
+            STALLED,
+            true,
+            "InvalidReference",
+            message,
+        ));
     }
 }
 
@@ -127,23 +139,31 @@ mod tests {
     use crate::conditions::time_from_millis;
 
     #[test]
-    fn a_refusal_is_told_when_it_appears_and_not_again() {
-        let judged = |accepted: bool, reason| SecurityAssociationStatus {
-            conditions: conditions(
-                &[Finding::new(ACCEPTED, accepted, reason, "spec.order: why")],
+    fn emits_event_only_for_new_rejection() {
+        let status_with = |accepted: bool, reason| SecurityAssociationStatus {
+            conditions: build_conditions(
+                &[ConditionUpdate::new(
+                    ACCEPTED,
+                    accepted,
+                    reason,
+                    "spec.order: why",
+                )],
                 &[],
                 1,
                 &time_from_millis(0).expect("a time"),
             ),
             ..SecurityAssociationStatus::default()
         };
-        let (fine, refused) = (judged(true, "Accepted"), judged(false, "OrderConflict"));
-        for before in [None, Some(&fine), Some(&judged(false, "Shadowed"))] {
-            let told = notice(before, &refused).expect("a new rejection emits an event");
-            assert_eq!(told.reason, events::Reason::ResourceRefused);
-            assert_eq!(told.note, "OrderConflict: spec.order: why");
+        let (valid, rejected) = (
+            status_with(true, "Accepted"),
+            status_with(false, "OrderConflict"),
+        );
+        for before in [None, Some(&valid), Some(&status_with(false, "Shadowed"))] {
+            let event = rejection_event(before, &rejected).expect("a new rejection emits an event");
+            assert_eq!(event.reason, events::Reason::ResourceRefused);
+            assert_eq!(event.note, "OrderConflict: spec.order: why");
         }
-        assert_eq!(notice(Some(&refused), &refused), None);
-        assert_eq!(notice(Some(&refused), &fine), None);
+        assert_eq!(rejection_event(Some(&rejected), &rejected), None);
+        assert_eq!(rejection_event(Some(&rejected), &valid), None);
     }
 }

@@ -12,11 +12,11 @@ pub use crate::labels::Labels;
 
 /// Maximum number of networks that one flow expands to. Each network becomes a kernel rule in the
 /// pod.
-pub(crate) const MOST_NETWORKS: usize = 256;
+pub(crate) const MAX_NETWORKS_PER_FLOW: usize = 256;
 
 /// An API server query for pods in one namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Question {
+pub struct PodQuery {
     pub namespace: String,
     /// The label selector. An empty selector matches all pods in the namespace.
     pub selector: String,
@@ -24,32 +24,32 @@ pub struct Question {
 
 /// Returns the queries that find the peer pods of `flow` for a GroupMember in `own_namespace`.
 /// `namespaces` lists all namespaces with their labels.
-pub fn questions<'a>(
+pub fn pod_queries<'a>(
     flow: &PodFlow,
-    own: &str,
+    own_namespace: &str,
     namespaces: impl IntoIterator<Item = (&'a str, &'a Labels)>,
-) -> Vec<Question> {
+) -> Vec<PodQuery> {
     let selector = flow
         .pod_selector
         .as_ref()
         .map(|selector| labels::selector(selector).to_string())
         .unwrap_or_default();
-    let question = |namespace: &str| Question {
+    let query = |namespace: &str| PodQuery {
         namespace: namespace.to_owned(),
         selector: selector.clone(),
     };
     match &flow.namespace_selector {
-        None => vec![question(own)],
-        Some(wanted) => namespaces
+        None => vec![query(own_namespace)],
+        Some(namespace_selector) => namespaces
             .into_iter()
-            .filter(|(_, labels)| labels::selector(wanted).matches(labels))
-            .map(|(name, _)| question(name))
+            .filter(|(_, labels)| labels::selector(namespace_selector).matches(labels))
+            .map(|(name, _)| query(name))
             .collect(),
     }
 }
 
 /// Converts `flow` to a `Flow` with the same protocol and ports that matches any address.
-pub fn without_pods(flow: &PodFlow) -> Flow {
+pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
     Flow {
         name: flow.name.clone(),
         action: None,
@@ -67,21 +67,21 @@ pub fn without_pods(flow: &PodFlow) -> Flow {
 ///
 /// `peers` holds the peer pod addresses of each `bypassPods` entry, in order. An entry without
 /// addresses produces no flow.
-pub fn written_out(member: &GroupMember, ends: &[Vec<IpAddr>]) -> GroupMember {
+pub fn resolve(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
-    let written = flows.iter().zip(ends).flat_map(|(flow, ends)| {
-        let mut networks = IpNet::aggregate(&ends.iter().copied().map(IpNet::from).collect());
+    let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| {
+        let mut networks = IpNet::aggregate(&peers.iter().copied().map(IpNet::from).collect());
         networks.sort_unstable();
-        networks.truncate(MOST_NETWORKS);
+        networks.truncate(MAX_NETWORKS_PER_FLOW);
         let networks = networks.into_iter().enumerate();
-        networks.map(|(number, network)| Flow {
+        networks.map(|(index, network)| Flow {
             // User-defined names cannot contain a dot, so the generated name cannot collide.
-            name: format!("{}.{number}", flow.name),
+            name: format!("{}.{index}", flow.name),
             destination: Some(Cidr(network.to_string())),
-            ..without_pods(flow)
+            ..to_wildcard_flow(flow)
         })
     });
-    member.spec.bypass.extend(written);
+    member.spec.bypass.extend(resolved);
     member
 }

@@ -1,7 +1,7 @@
 //! Builds status conditions. A condition keeps its transition time while its status is unchanged,
 //! and conditions that no longer apply are dropped.
 
-use crds::v1alpha1::LONGEST_MESSAGE;
+use crds::v1alpha1::MAX_CONDITION_MESSAGE_LEN;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 /// Condition type: the object is fully reconciled and healthy.
@@ -21,13 +21,13 @@ pub const MIGRATION_PAUSED: &str = "MigrationPaused";
 
 /// The `status` field of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holds {
+pub enum ConditionStatus {
     True,
     False,
     Unknown,
 }
 
-impl Holds {
+impl ConditionStatus {
     const fn as_str(self) -> &'static str {
         match self {
             Self::True => "True",
@@ -37,33 +37,33 @@ impl Holds {
     }
 }
 
-impl From<bool> for Holds {
-    fn from(holds: bool) -> Self {
-        if holds { Self::True } else { Self::False }
+impl From<bool> for ConditionStatus {
+    fn from(value: bool) -> Self {
+        if value { Self::True } else { Self::False }
     }
 }
 
 /// The new value of a condition, without its transition time and generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct ConditionUpdate {
     /// The condition type, such as [`READY`].
     pub kind: &'static str,
-    pub holds: Holds,
+    pub status: ConditionStatus,
     /// One of the documented CamelCase condition reasons.
     pub reason: &'static str,
     pub message: String,
 }
 
-impl Finding {
+impl ConditionUpdate {
     pub fn new(
         kind: &'static str,
-        holds: impl Into<Holds>,
+        status: impl Into<ConditionStatus>,
         reason: &'static str,
         message: impl Into<String>,
     ) -> Self {
         Self {
             kind,
-            holds: holds.into(),
+            status: status.into(),
             reason,
             message: message.into(),
         }
@@ -72,24 +72,24 @@ impl Finding {
 
 /// Converts `updates` into conditions. A condition keeps its `lastTransitionTime` if its status is
 /// the same as in `previous`.
-pub fn conditions(
-    findings: &[Finding],
+pub fn build_conditions(
+    updates: &[ConditionUpdate],
     previous: &[Condition],
     generation: i64,
     now: &Time,
 ) -> Vec<Condition> {
-    findings
+    updates
         .iter()
-        .map(|finding| {
-            let status = finding.holds.as_str();
+        .map(|update| {
+            let status = update.status.as_str();
             let before = previous
                 .iter()
-                .find(|condition| condition.type_ == finding.kind && condition.status == status);
+                .find(|condition| condition.type_ == update.kind && condition.status == status);
             Condition {
-                type_: finding.kind.to_owned(),
+                type_: update.kind.to_owned(),
                 status: status.to_owned(),
-                reason: finding.reason.to_owned(),
-                message: cut(&finding.message),
+                reason: update.reason.to_owned(),
+                message: truncate_message(&update.message),
                 observed_generation: Some(generation),
                 last_transition_time: before
                     .map_or_else(|| now.clone(), |before| before.last_transition_time.clone()),
@@ -100,13 +100,17 @@ pub fn conditions(
 
 /// Truncates a condition message to the API server's limit. A longer message would cause the whole
 /// status update to be rejected.
-fn cut(message: &str) -> String {
-    const MORE: &str = " … (cut)";
-    if message.chars().count() <= LONGEST_MESSAGE {
+fn truncate_message(message: &str) -> String {
+    const TRUNCATION_SUFFIX: &str = " … (cut)";
+    if message.chars().count() <= MAX_CONDITION_MESSAGE_LEN {
         return message.to_owned();
     }
-    let kept = LONGEST_MESSAGE - MORE.chars().count();
-    message.chars().take(kept).chain(MORE.chars()).collect()
+    let kept = MAX_CONDITION_MESSAGE_LEN - TRUNCATION_SUFFIX.chars().count();
+    message
+        .chars()
+        .take(kept)
+        .chain(TRUNCATION_SUFFIX.chars())
+        .collect()
 }
 
 pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition> {
@@ -115,25 +119,26 @@ pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition
 
 /// Returns the condition of type `kind` in `after` if it has `status` and its status or reason
 /// differs from `before`.
-pub fn turned<'a>(
+pub fn find_transition<'a>(
     before: &[Condition],
     after: &'a [Condition],
     kind: &str,
     status: &str,
 ) -> Option<&'a Condition> {
-    let is = find(after, kind).filter(|is| is.status == status)?;
-    let known = find(before, kind)
-        .is_some_and(|was| (&was.status, &was.reason) == (&is.status, &is.reason));
-    (!known).then_some(is)
+    let current = find(after, kind).filter(|current| current.status == status)?;
+    let unchanged = find(before, kind).is_some_and(|previous| {
+        (&previous.status, &previous.reason) == (&current.status, &current.reason)
+    });
+    (!unchanged).then_some(current)
 }
 
 /// Returns whether the condition of type `kind` exists and is `True`.
-pub fn holds(conditions: &[Condition], kind: &str) -> bool {
+pub fn is_condition_true(conditions: &[Condition], kind: &str) -> bool {
     find(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 
 /// Truncates `time` to whole seconds, the precision that the API server stores.
-pub fn whole_seconds(time: &Time) -> Time {
+pub fn truncate_to_seconds(time: &Time) -> Time {
     let seconds = k8s_openapi::jiff::Timestamp::from_second(time.0.as_second());
     seconds.map_or_else(|_| time.clone(), Time)
 }
@@ -149,42 +154,55 @@ pub fn time_from_millis(milliseconds: u64) -> Option<Time> {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Time {
+    fn time_at(seconds: u64) -> Time {
         time_from_millis(seconds * 1000).expect("a time")
     }
 
     #[test]
-    fn a_message_is_never_longer_than_the_api_server_takes() {
+    fn truncates_message_to_api_server_limit() {
         let long = ["every rule has something to say; "; 2_000].concat() + "é";
-        let finding = Finding::new(READY, true, "Ready", long.as_str());
-        let message = &conditions(&[finding], &[], 1, &at(10))[0].message;
-        assert_eq!(message.chars().count(), LONGEST_MESSAGE);
+        let update = ConditionUpdate::new(READY, true, "Ready", long.as_str());
+        let message = &build_conditions(&[update], &[], 1, &time_at(10))[0].message;
+        assert_eq!(message.chars().count(), MAX_CONDITION_MESSAGE_LEN);
         assert!(long.starts_with(&message[..1_000]) && message.ends_with("(cut)"));
-        let exact: String = long.chars().rev().take(LONGEST_MESSAGE).collect();
-        let finding = Finding::new(READY, true, "Ready", exact.as_str());
-        assert_eq!(conditions(&[finding], &[], 1, &at(10))[0].message, exact);
+        let exact: String = long.chars().rev().take(MAX_CONDITION_MESSAGE_LEN).collect();
+        let update = ConditionUpdate::new(READY, true, "Ready", exact.as_str());
+        assert_eq!(
+            build_conditions(&[update], &[], 1, &time_at(10))[0].message,
+            exact
+        );
     }
 
     #[test]
-    fn the_time_of_a_condition_moves_only_when_its_status_does() {
-        let first = conditions(
-            &[Finding::new(READY, false, "Provisioning", "starting")],
+    fn transition_time_changes_only_with_status() {
+        let first = build_conditions(
+            &[ConditionUpdate::new(
+                READY,
+                false,
+                "Provisioning",
+                "starting",
+            )],
             &[],
             1,
-            &at(10),
+            &time_at(10),
         );
-        let same = conditions(
-            &[Finding::new(READY, false, "QuorumLost", "gone")],
+        let same = build_conditions(
+            &[ConditionUpdate::new(READY, false, "QuorumLost", "gone")],
             &first,
             2,
-            &at(20),
+            &time_at(20),
         );
-        let flipped = conditions(&[Finding::new(READY, true, "Ready", "")], &same, 2, &at(30));
+        let flipped = build_conditions(
+            &[ConditionUpdate::new(READY, true, "Ready", "")],
+            &same,
+            2,
+            &time_at(30),
+        );
         let times: Vec<_> = [&first, &same, &flipped]
             .iter()
             .map(|conditions| conditions[0].last_transition_time.clone())
             .collect();
-        assert_eq!(times, [at(10), at(10), at(30)]);
+        assert_eq!(times, [time_at(10), time_at(10), time_at(30)]);
         assert_eq!(same[0].reason, "QuorumLost");
         assert_eq!(same[0].observed_generation, Some(2));
     }

@@ -45,14 +45,14 @@ pub enum Reason {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
+pub struct PendingEvent {
     pub reason: Reason,
     /// The Event's `action` field: one word for the operation that the operator was performing.
     pub action: &'static str,
     pub note: String,
 }
 
-impl Notice {
+impl PendingEvent {
     pub(crate) fn new(reason: Reason, action: &'static str, note: String) -> Self {
         Self {
             reason,
@@ -62,7 +62,11 @@ impl Notice {
     }
 
     /// Creates an event whose note is the reason and message of `condition`.
-    pub(crate) fn of(reason: Reason, action: &'static str, condition: &Condition) -> Self {
+    pub(crate) fn from_condition(
+        reason: Reason,
+        action: &'static str,
+        condition: &Condition,
+    ) -> Self {
         let note = format!("{}: {}", condition.reason, condition.message);
         Self::new(reason, action, note)
     }

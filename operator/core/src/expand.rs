@@ -16,56 +16,62 @@ const MIRROR_SUFFIX: &str = ".mirror";
 ///
 /// # Errors
 /// Returns the name of the invalid field and the cause. Objects that passed admission never fail.
-pub fn both_ways(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
+pub fn expand_rule(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
     let Some(Between::Members) = rule.between else {
-        let source = flow::prefix(&rule.source).map_err(|error| ("source", error))?;
+        let source = flow::parse_prefix(&rule.source).map_err(|error| ("source", error))?;
         let destination =
-            flow::prefix(&rule.destination).map_err(|error| ("destination", error))?;
-        return mirrored(rule, rule.name.clone(), source, destination);
+            flow::parse_prefix(&rule.destination).map_err(|error| ("destination", error))?;
+        return build_with_mirror(rule, rule.name.clone(), source, destination);
     };
     let [v4, v6] = MEMBERS;
     let mut rules = Vec::new();
     if rule.protocol != Protocol::IcmpV6 {
-        rules.extend(mirrored(rule, rule.name.clone(), v4, v4)?);
+        rules.extend(build_with_mirror(rule, rule.name.clone(), v4, v4)?);
     }
     if rule.protocol != Protocol::Icmp {
-        rules.extend(mirrored(rule, format!("{}.ipv6", rule.name), v6, v6)?);
+        rules.extend(build_with_mirror(
+            rule,
+            format!("{}.ipv6", rule.name),
+            v6,
+            v6,
+        )?);
     }
     Ok(rules)
 }
 
-fn mirrored(
+fn build_with_mirror(
     rule: &TrafficRule,
     name: String,
     source: IpNet,
     destination: IpNet,
 ) -> Result<Vec<Rule>, (&'static str, ValueError)> {
-    let there = Rule {
+    let forward = Rule {
         name,
         action: rule.action,
         protocol: flow::protocol_number(rule.protocol, rule.protocol_number),
         source,
         destination,
-        source_ports: flow::ports(&rule.source_ports).map_err(|error| ("sourcePorts", error))?,
-        destination_ports: flow::ports(&rule.destination_ports)
+        source_ports: flow::parse_port_ranges(&rule.source_ports)
+            .map_err(|error| ("sourcePorts", error))?,
+        destination_ports: flow::parse_port_ranges(&rule.destination_ports)
             .map_err(|error| ("destinationPorts", error))?,
     };
-    let differs =
-        there.source != there.destination || there.source_ports != there.destination_ports;
+    let is_asymmetric =
+        forward.source != forward.destination || forward.source_ports != forward.destination_ports;
     // A multicast address is never a source, so multicast rules need no mirror.
-    let multicast = there.destination.network().is_multicast();
-    if rule.mirror == Mirror::Disabled || !differs || multicast {
-        return Ok(vec![there]);
+    let multicast = forward.destination.network().is_multicast();
+    if rule.mirror == Mirror::Disabled || !is_asymmetric || multicast {
+        return Ok(vec![forward]);
     }
-    let back = Rule {
-        name: format!("{}{MIRROR_SUFFIX}", there.name),
-        source: there.destination,
-        destination: there.source,
-        source_ports: there.destination_ports.clone(),
-        destination_ports: there.source_ports.clone(),
-        ..there.clone()
+    let reverse = Rule {
+        name: format!("{}{MIRROR_SUFFIX}", forward.name),
+        source: forward.destination,
+        destination: forward.source,
+        source_ports: forward.destination_ports.clone(),
+        destination_ports: forward.source_ports.clone(),
+        ..forward.clone()
     };
-    Ok(vec![there, back])
+    Ok(vec![forward, reverse])
 }
 
 /// Returns whether every packet that matches `inner` also matches `outer`.
@@ -91,27 +97,27 @@ pub fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
 }
 
 /// Returns whether any packet matches both rules.
-pub fn overlap(one: &Rule, other: &Rule) -> bool {
-    let protocols = match (one.protocol, other.protocol) {
-        (Some(one), Some(other)) => one == other,
+pub fn rules_overlap(left: &Rule, right: &Rule) -> bool {
+    let protocols = match (left.protocol, right.protocol) {
+        (Some(left), Some(right)) => left == right,
         _ => true,
     };
     protocols
-        && networks_overlap(&one.source, &other.source)
-        && networks_overlap(&one.destination, &other.destination)
-        && ports_overlap(&one.source_ports, &other.source_ports)
-        && ports_overlap(&one.destination_ports, &other.destination_ports)
+        && networks_overlap(&left.source, &right.source)
+        && networks_overlap(&left.destination, &right.destination)
+        && ports_overlap(&left.source_ports, &right.source_ports)
+        && ports_overlap(&left.destination_ports, &right.destination_ports)
 }
 
-pub fn networks_overlap(one: &IpNet, other: &IpNet) -> bool {
-    one.contains(other) || other.contains(one)
+pub fn networks_overlap(left: &IpNet, right: &IpNet) -> bool {
+    left.contains(right) || right.contains(left)
 }
 
-pub fn ports_overlap(one: &[(u16, u16)], other: &[(u16, u16)]) -> bool {
-    let meets = |&(low, high): &(u16, u16)| {
-        other
+pub fn ports_overlap(left: &[(u16, u16)], right: &[(u16, u16)]) -> bool {
+    let intersects = |&(low, high): &(u16, u16)| {
+        right
             .iter()
             .any(|&(lowest, highest)| low <= highest && lowest <= high)
     };
-    one.is_empty() || other.is_empty() || one.iter().any(meets)
+    left.is_empty() || right.is_empty() || left.iter().any(intersects)
 }

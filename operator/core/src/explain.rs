@@ -17,7 +17,7 @@ pub struct Flow {
 
 impl Flow {
     /// Returns the flow in the reverse direction, with source and destination swapped.
-    pub fn back(&self) -> Self {
+    pub fn reversed(&self) -> Self {
         Self {
             source: self.destination,
             destination: self.source,
@@ -29,7 +29,7 @@ impl Flow {
 
 /// The result of looking up a packet in a group policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer<'a> {
+pub enum PolicyMatch<'a> {
     /// The first rule that matches the packet, and the SecurityAssociation that contains the rule.
     Rule {
         /// Name of the SecurityAssociation that contains the rule.
@@ -47,15 +47,19 @@ pub enum Answer<'a> {
     NoRule,
 }
 
-impl fmt::Display for Answer<'_> {
+impl fmt::Display for PolicyMatch<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Rule { association, rule } => {
-                let does = match rule.action {
+                let effect = match rule.action {
                     Action::Permit => "encrypts it",
                     Action::Deny => "leaves it unencrypted",
                 };
-                write!(formatter, "rule `{}` of `{association}` {does}", rule.name)
+                write!(
+                    formatter,
+                    "rule `{}` of `{association}` {effect}",
+                    rule.name
+                )
             }
             Self::MissingMirror { association, rule } => write!(
                 formatter,
@@ -84,22 +88,27 @@ pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
 
 /// Looks up `flow` in `policy`. Ignores a member's local bypass list, which takes precedence over
 /// the group policy.
-pub fn explain<'a>(policy: &'a GroupPolicy, flow: &Flow) -> Answer<'a> {
+pub fn explain<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMatch<'a> {
     let rules = rules_in_order(policy);
-    let first = |flow: &Flow| rules.iter().copied().find(|(_, rule)| fits(rule, flow));
-    if let Some((association, rule)) = first(flow) {
-        return Answer::Rule { association, rule };
+    let first_match = |flow: &Flow| {
+        rules
+            .iter()
+            .copied()
+            .find(|(_, rule)| rule_matches(rule, flow))
+    };
+    if let Some((association, rule)) = first_match(flow) {
+        return PolicyMatch::Rule { association, rule };
     }
-    match first(&flow.back()) {
+    match first_match(&flow.reversed()) {
         Some((association, rule)) if rule.action == Action::Permit => {
-            Answer::MissingMirror { association, rule }
+            PolicyMatch::MissingMirror { association, rule }
         }
-        _ => Answer::NoRule,
+        _ => PolicyMatch::NoRule,
     }
 }
 
-fn fits(rule: &Rule, flow: &Flow) -> bool {
-    let among = |ranges: &[(u16, u16)], port: Option<u16>| {
+fn rule_matches(rule: &Rule, flow: &Flow) -> bool {
+    let port_matches = |ranges: &[(u16, u16)], port: Option<u16>| {
         ranges.is_empty()
             || port.is_some_and(|port| {
                 ranges
@@ -110,6 +119,6 @@ fn fits(rule: &Rule, flow: &Flow) -> bool {
     rule.protocol
         .is_none_or(|protocol| protocol == flow.protocol)
         && rule.matches_pods(flow.source, flow.destination)
-        && among(&rule.source_ports, flow.ports.map(|(from, _)| from))
-        && among(&rule.destination_ports, flow.ports.map(|(_, to)| to))
+        && port_matches(&rule.source_ports, flow.ports.map(|(from, _)| from))
+        && port_matches(&rule.destination_ports, flow.ports.map(|(_, to)| to))
 }

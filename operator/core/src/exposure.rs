@@ -66,13 +66,13 @@ pub fn status<'a>(
         previous.filter(|it| now.0.as_second() - it.update_time.0.as_second() < REFRESH_SECONDS);
     Some(
         recent
-            .filter(|it| without_times(it) == without_times(&status))
+            .filter(|it| strip_timestamps(it) == strip_timestamps(&status))
             .cloned()
             .unwrap_or(status),
     )
 }
 
-fn without_times(status: &ExposureStatus) -> impl PartialEq + use<> {
+fn strip_timestamps(status: &ExposureStatus) -> impl PartialEq + use<> {
     let flows = status.flows.iter().map(|it| ExposedFlow {
         last_seen_time: Time(Default::default()),
         ..it.clone()

@@ -12,9 +12,11 @@ use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::group_member::pods::{addresses, concerned, containers, has_ended, is_going};
-use crate::selection::Selectors;
-use crate::services::{FeedService, port_number, protocol};
+use crate::group_member::pods::{
+    addresses, containers, group_members_for_pod, is_finished, is_finished_or_terminating,
+};
+use crate::selection::SelectorIndex;
+use crate::services::{FeedService, parse_protocol, port_number};
 use crate::sharing::GroupKey;
 use crate::{fingerprint, labels};
 
@@ -62,24 +64,24 @@ pub struct RosterPod {
 impl RosterPod {
     /// Builds the roster entry for `pod`, or returns `None` if the pod belongs on no roster.
     /// `members` are the GroupMembers of the pod's namespace.
-    pub fn new(pod: &Pod, members: &Selectors<'_>) -> Option<Self> {
+    pub fn new(pod: &Pod, members: &SelectorIndex<'_>) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let is_member = labels::role(&pod.metadata) == Some(labels::MEMBER);
-        if !is_member || has_ended(pod) || spec.host_network == Some(true) {
+        if !is_member || is_finished(pod) || spec.host_network == Some(true) {
             return None;
         }
-        let groups = concerned(pod, members).into_iter();
+        let groups = group_members_for_pod(pod, members).into_iter();
         Some(Self {
             uid: pod.metadata.uid.clone()?,
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             name: pod.metadata.name.clone().unwrap_or_default(),
-            is_terminating: is_going(pod),
+            is_terminating: is_finished_or_terminating(pod),
             node: spec.node_name.clone().unwrap_or_default(),
             addresses: addresses(pod),
             groups: groups
                 .map(|it| {
                     (
-                        GroupKey::of_member(it).to_string(),
+                        GroupKey::from_member(it).to_string(),
                         it.migration().map(|it| it.step).unwrap_or_default(),
                     )
                 })
@@ -95,28 +97,29 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = containers(pod).flat_map(|it| &it.ports).flatten();
     let ports = declared.filter_map(|port| {
-        let (outside, inside) = (
+        let (host_port, container_port) = (
             port_number(port.host_port?)?,
             port_number(port.container_port)?,
         );
-        let protocol = protocol(port.protocol.as_deref())?;
-        let wanted = port
+        let protocol = parse_protocol(port.protocol.as_deref())?;
+        let host_ip = port
             .host_ip
             .as_ref()
             .and_then(|it| it.parse::<IpAddr>().ok());
         let hosts = hosts.clone().filter_map(|it| it.ip.parse::<IpAddr>().ok());
-        let hosts = hosts.filter(|host| wanted.is_none_or(|it| it.is_unspecified() || it == *host));
+        let hosts =
+            hosts.filter(|host| host_ip.is_none_or(|it| it.is_unspecified() || it == *host));
         let endpoints = addresses(pod)
             .into_iter()
-            .map(|it| SocketAddr::new(it, inside).into());
+            .map(|it| SocketAddr::new(it, container_port).into());
         let port = Port {
             frontends: hosts
-                .map(|host| Frontend::new(protocol, Some(host), outside))
+                .map(|host| Frontend::new(protocol, Some(host), host_port))
                 .collect(),
             endpoints: endpoints.collect(),
         };
         Some((
-            fingerprint::of(&(&pod.metadata.uid, protocol, outside, wanted)),
+            fingerprint::hash_hex(&(&pod.metadata.uid, protocol, host_port, host_ip)),
             port,
         ))
     });
@@ -142,9 +145,9 @@ impl Cluster {
         for (name, namespace) in &self.namespaces {
             let participates = participants.contains(name);
             for service in &namespace.services {
-                let leads_to_members = (participates && service.leads_to_members)
+                let targets_members = (participates && service.targets_members)
                     || service.endpoints.iter().any(|it| members.contains(it));
-                if leads_to_members {
+                if targets_members {
                     ports.extend(
                         service
                             .ports

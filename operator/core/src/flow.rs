@@ -31,10 +31,10 @@ pub fn protocol_number(protocol: Protocol, number: Option<i32>) -> Option<u8> {
 ///
 /// # Errors
 /// Fails on a value that admission would have rejected.
-pub fn entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
-    let network = |network: &Option<Cidr>| network.as_ref().map(prefix).transpose();
+pub fn to_config_entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
+    let network = |network: &Option<Cidr>| network.as_ref().map(parse_prefix).transpose();
     let ports = |ranges: &[PortRange]| -> Result<Vec<Ports>, ValueError> {
-        let ranges = ports(ranges)?.into_iter();
+        let ranges = parse_port_ranges(ranges)?.into_iter();
         Ok(ranges.map(|(first, last)| Ports(first..=last)).collect())
     };
     Ok(FlowEntry {
@@ -48,7 +48,7 @@ pub fn entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
 }
 
 /// Parses a CIDR prefix. Fails if host bits are set.
-pub fn prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
+pub fn parse_prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
     cidr.0
         .parse::<IpNet>()
         .ok()
@@ -57,7 +57,7 @@ pub fn prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
 }
 
 /// Formats port ranges for display, such as `443` or `8000-8999`.
-pub fn port_words(ranges: &[(u16, u16)]) -> Vec<String> {
+pub fn format_port_ranges(ranges: &[(u16, u16)]) -> Vec<String> {
     ranges
         .iter()
         .map(|(low, high)| {
@@ -71,7 +71,7 @@ pub fn port_words(ranges: &[(u16, u16)]) -> Vec<String> {
 }
 
 /// Parses port ranges into inclusive `(first, last)` pairs.
-pub fn ports(ranges: &[PortRange]) -> Result<Vec<(u16, u16)>, ValueError> {
+pub fn parse_port_ranges(ranges: &[PortRange]) -> Result<Vec<(u16, u16)>, ValueError> {
     ranges
         .iter()
         .map(|range| {
@@ -94,16 +94,22 @@ mod tests {
             PortRange("22".to_owned()),
             PortRange("16384-32767".to_owned()),
         ];
-        assert_eq!(ports(&ranges), Ok(vec![(22, 22), (16_384, 32_767)]));
+        assert_eq!(
+            parse_port_ranges(&ranges),
+            Ok(vec![(22, 22), (16_384, 32_767)])
+        );
     }
 
     #[test]
-    fn a_backward_range_and_host_bits_are_refused_with_the_value() {
+    fn rejects_reversed_range_and_host_bits() {
         let backward = [PortRange("9-1".to_owned())];
-        assert_eq!(ports(&backward), Err(ValueError::Ports("9-1".to_owned())));
+        assert_eq!(
+            parse_port_ranges(&backward),
+            Err(ValueError::Ports("9-1".to_owned()))
+        );
         let host = Cidr("10.1.2.3/8".to_owned());
         assert_eq!(
-            prefix(&host),
+            parse_prefix(&host),
             Err(ValueError::Prefix("10.1.2.3/8".to_owned()))
         );
     }

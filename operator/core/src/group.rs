@@ -5,22 +5,22 @@
 
 use std::collections::BTreeMap;
 
-use crds::policy::{Action, MOST_ENTRIES, MOST_RULES, Rule};
+use crds::policy::{Action, MAX_ENTRIES, MAX_RULES, Rule};
 use crds::v1alpha1::{AuthorizationMode, GetVpnGroup, RekeyTransport, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::expand::{both_ways, covers};
+use crate::expand::{covers, expand_rule};
 use crate::labels;
-use crate::rejection::Refuse as _;
+use crate::rejection::Reject as _;
 pub use crate::rejection::{Reason, Rejection};
 use crate::sharing::namespace;
-use crate::warnings::{Object, policy_warnings};
+use crate::warnings::{AssociationRules, policy_warnings};
 
 /// Maximum number of user-defined permit rules across all SecurityAssociations of a group.
-pub const MOST_PERMITS: usize = 100;
+pub const MAX_PERMITS: usize = 100;
 /// Maximum number of IPsec SAs in a group. A symmetric permit rule uses two SAs, and a mirrored
 /// rule uses four.
-pub const MOST_SECURITY_ASSOCIATIONS: usize = 200;
+pub const MAX_SECURITY_ASSOCIATIONS: usize = 200;
 
 /// A group with its accepted SecurityAssociations.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct ValidatedGroup<'a> {
 }
 
 /// A SecurityAssociation with its rules expanded to include the mirror rules.
-struct Expanded<'a> {
+struct ExpandedAssociation<'a> {
     association: &'a SecurityAssociation,
     /// The policy rules generated from each rule in the spec.
     rules: Vec<Vec<Rule>>,
@@ -43,7 +43,7 @@ struct Expanded<'a> {
 
 /// Counts of the accepted rules and SAs, for checking against the group's limits.
 #[derive(Clone, Copy, Default)]
-struct Used {
+struct LimitUsage {
     permits: usize,
     security_associations: usize,
     entries: usize,
@@ -60,33 +60,33 @@ pub fn validate<'a>(
     associations: impl IntoIterator<Item = &'a SecurityAssociation>,
 ) -> Result<ValidatedGroup<'a>, Vec<Rejection>> {
     let spec = &group.spec;
-    if let Some(rejection) = key_servers_as_members(group) {
+    if let Some(rejection) = reject_key_servers_as_members(group) {
         return Err(vec![rejection]);
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
         let message = "may not be 'Disabled' when `keyServersFrom` is set; specify which members may join this group";
         let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
-        return Err(vec![group.refuse(field, reason, message)]);
+        return Err(vec![group.reject(field, reason, message)]);
     }
     let mut candidates: Vec<&SecurityAssociation> = associations
         .into_iter()
-        .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
+        .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
         .collect();
     // The sort is stable, so objects from files keep their order. Objects from a cluster are sorted
     // by age.
-    candidates.sort_by_cached_key(|association| age(&association.metadata));
+    candidates.sort_by_cached_key(|association| creation_order_key(&association.metadata));
     let mut validated = ValidatedGroup {
         group,
         associations: Vec::new(),
         rejections: Vec::new(),
         warnings: Vec::new(),
     };
-    let mut accepted: BTreeMap<i32, Expanded<'a>> = BTreeMap::new();
-    let mut used = Used::default();
+    let mut accepted: BTreeMap<i32, ExpandedAssociation<'a>> = BTreeMap::new();
+    let mut usage = LimitUsage::default();
     for association in candidates {
-        match judge(group, association, &accepted, used) {
-            Ok((expanded, with_it)) => {
-                used = with_it;
+        match validate_association(group, association, &accepted, usage) {
+            Ok((expanded, new_usage)) => {
+                usage = new_usage;
                 accepted.insert(association.spec.order, expanded);
             }
             Err(rejection) => validated.rejections.push(rejection),
@@ -95,7 +95,7 @@ pub fn validate<'a>(
     keep_reachable(&mut validated, accepted);
     if validated.associations.is_empty() {
         let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep their current rules";
-        let mut errors = vec![group.refuse("spec", Reason::NoSecurityAssociations, message)];
+        let mut errors = vec![group.reject("spec", Reason::NoSecurityAssociations, message)];
         errors.append(&mut validated.rejections);
         return Err(errors);
     }
@@ -104,7 +104,7 @@ pub fn validate<'a>(
 
 /// Rejects a group whose key server pods are annotated as members. A key server can never be a
 /// member.
-fn key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
+fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     let annotations = &group.spec.key_servers.as_ref()?.pod_metadata.annotations;
     let named = annotations.get(labels::GROUP_MEMBERS)?;
     let message = format!(
@@ -112,22 +112,22 @@ fn key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
         labels::GROUP_MEMBERS
     );
     let field = "spec.keyServers.podMetadata.annotations";
-    Some(group.refuse(field, Reason::InvalidValue, message))
+    Some(group.reject(field, Reason::InvalidValue, message))
 }
 
 /// Returns whether a reference to `name`, in the object with `metadata`, resolves to `group`.
-pub(crate) fn names_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
+pub(crate) fn references_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
     group.metadata.name.as_deref() == Some(name) && same_namespace(metadata, &group.metadata)
 }
 
 /// Returns whether two objects are in the same namespace.
-pub(crate) fn same_namespace(one: &ObjectMeta, other: &ObjectMeta) -> bool {
-    namespace(one) == namespace(other)
+pub(crate) fn same_namespace(left: &ObjectMeta, right: &ObjectMeta) -> bool {
+    namespace(left) == namespace(right)
 }
 
 /// Returns a sort key that orders objects by creation time, then by name. Returns `None` for
 /// objects loaded from files, which therefore keep their order.
-pub(crate) fn age(metadata: &ObjectMeta) -> Option<(impl Ord + use<>, String)> {
+pub(crate) fn creation_order_key(metadata: &ObjectMeta) -> Option<(impl Ord + use<>, String)> {
     let created = metadata.creation_timestamp.clone()?;
     Some((created.0, name(metadata)))
 }
@@ -138,12 +138,12 @@ pub(crate) fn name(metadata: &ObjectMeta) -> String {
 
 /// Validates `association` against the SecurityAssociations that are already `accepted`. Returns
 /// its expanded rules and the updated `usage`.
-fn judge<'a>(
+fn validate_association<'a>(
     group: &GetVpnGroup,
     association: &'a SecurityAssociation,
-    accepted: &BTreeMap<i32, Expanded<'_>>,
-    mut used: Used,
-) -> Result<(Expanded<'a>, Used), Rejection> {
+    accepted: &BTreeMap<i32, ExpandedAssociation<'_>>,
+    mut usage: LimitUsage,
+) -> Result<(ExpandedAssociation<'a>, LimitUsage), Rejection> {
     let spec = &association.spec;
     if let Some(other) = accepted.get(&spec.order) {
         let message = format!(
@@ -151,58 +151,58 @@ fn judge<'a>(
             spec.order,
             name(&other.association.metadata)
         );
-        return Err(association.refuse("spec.order", Reason::OrderConflict, message));
+        return Err(association.reject("spec.order", Reason::OrderConflict, message));
     }
     check_lifetime(group, association)?;
     let mut rules = Vec::new();
     for (index, rule) in spec.rules.iter().enumerate() {
-        let expanded = both_ways(rule).map_err(|(field, error)| {
+        let expanded = expand_rule(rule).map_err(|(field, error)| {
             let field = format!("spec.rules[{index}].{field}");
-            association.refuse(&field, Reason::InvalidValue, error.to_string())
+            association.reject(&field, Reason::InvalidValue, error.to_string())
         })?;
         if expanded.iter().any(|rule| rule.action == Action::Permit) {
-            used.permits += 1;
-            used.security_associations += 2 * expanded.len();
+            usage.permits += 1;
+            usage.security_associations += 2 * expanded.len();
         }
-        used.entries += expanded.iter().map(Rule::entries).sum::<usize>();
+        usage.entries += expanded.iter().map(Rule::entries).sum::<usize>();
         rules.push(expanded);
     }
     let implicit = usize::from(group.spec.rekey.transport == RekeyTransport::Multicast);
-    let all = rules.iter().map(Vec::len).sum::<usize>() + implicit;
-    for (count, most, what, remedy) in [
+    let rule_count = rules.iter().map(Vec::len).sum::<usize>() + implicit;
+    for (count, limit, quantity, remedy) in [
         (
-            used.permits,
-            MOST_PERMITS,
+            usage.permits,
+            MAX_PERMITS,
             "permit rules in the group",
             "summarise prefixes",
         ),
         (
-            used.security_associations,
-            MOST_SECURITY_ASSOCIATIONS,
+            usage.security_associations,
+            MAX_SECURITY_ASSOCIATIONS,
             "SAs in the group",
             "a permit rule takes two, or four when its source and destination differ; summarise prefixes",
         ),
         (
-            all,
-            MOST_RULES,
+            rule_count,
+            MAX_RULES,
             "rules in this object, including mirror and implicit rules",
             "split the object",
         ),
         (
-            used.entries + implicit,
-            MOST_ENTRIES,
+            usage.entries + implicit,
+            MAX_ENTRIES,
             "lines in the access list of members",
             "a rule takes one for each pair of its port ranges; summarise prefixes, join port ranges",
         ),
     ] {
-        if count > most {
+        if count > limit {
             let message = format!(
-                "with this object there would be {count} {what}, at most {most} are allowed; {remedy}"
+                "with this object there would be {count} {quantity}, at most {limit} are allowed; {remedy}"
             );
-            return Err(association.refuse("spec.rules", Reason::LimitExceeded, message));
+            return Err(association.reject("spec.rules", Reason::LimitExceeded, message));
         }
     }
-    Ok((Expanded { association, rules }, used))
+    Ok((ExpandedAssociation { association, rules }, usage))
 }
 
 /// Checks that the TEK lifetime is longer than the rekey delays and does not exceed the KEK
@@ -216,7 +216,7 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
     let delays = traffic
         .activation_delay_seconds
         .saturating_add(traffic.deactivation_delay_seconds);
-    let (shortest, reason) = if traffic.prestaged_keys == 0 {
+    let (min_lifetime, reason) = if traffic.prestaged_keys == 0 {
         let reason = "`traffic.activationDelaySeconds` plus `traffic.deactivationDelaySeconds` plus, as there are no pre-staged keys, `rekey.leadTimeSeconds`";
         (delays.saturating_add(rekey.lead_time_seconds), reason)
     } else {
@@ -226,17 +226,17 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
         )
     };
     let conflict = |message| {
-        Err(association.refuse("spec.lifetimeSeconds", Reason::LifetimeConflict, message))
+        Err(association.reject("spec.lifetimeSeconds", Reason::LifetimeConflict, message))
     };
-    if lifetime <= shortest {
+    if lifetime <= min_lifetime {
         return conflict(format!(
-            "a lifetime of {lifetime} must be greater than {reason} of the group ({shortest})"
+            "a lifetime of {lifetime} must be greater than {reason} of the group ({min_lifetime})"
         ));
     }
     if lifetime > rekey.kek_lifetime_seconds {
-        let longest = rekey.kek_lifetime_seconds;
+        let max_lifetime = rekey.kek_lifetime_seconds;
         return conflict(format!(
-            "a lifetime of {lifetime} must be less than or equal to `rekey.kekLifetimeSeconds` of the group ({longest})"
+            "a lifetime of {lifetime} must be less than or equal to `rekey.kekLifetimeSeconds` of the group ({max_lifetime})"
         ));
     }
     Ok(())
@@ -244,50 +244,54 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
 
 /// Adds to `validated`, in order, each SecurityAssociation with at least one permit rule that can
 /// match, and rejects the rest. Records a warning for each shadowed rule.
-fn keep_reachable<'a>(validated: &mut ValidatedGroup<'a>, accepted: BTreeMap<i32, Expanded<'a>>) {
-    let mut before: Vec<(String, Rule)> = Vec::new();
-    let mut taken = Vec::new();
-    for Expanded { association, rules } in accepted.into_values() {
+fn keep_reachable<'a>(
+    validated: &mut ValidatedGroup<'a>,
+    accepted: BTreeMap<i32, ExpandedAssociation<'a>>,
+) {
+    let mut preceding_rules: Vec<(String, Rule)> = Vec::new();
+    let mut kept = Vec::new();
+    for ExpandedAssociation { association, rules } in accepted.into_values() {
         let owner = name(&association.metadata);
-        let mut own: Vec<(String, Rule)> = Vec::new();
+        let mut own_rules: Vec<(String, Rule)> = Vec::new();
         let mut warnings = Vec::new();
         let mut reachable = false;
         for rule in &rules {
-            let earlier = || before.iter().chain(&own);
-            let hider = |part| earlier().find(|(_, earlier)| covers(earlier, part));
-            let hiders: Vec<_> = rule.iter().map(hider).collect();
-            let hidden = hiders.iter().all(Option::is_some);
-            let denied = hiders
+            let earlier = || preceding_rules.iter().chain(&own_rules);
+            let shadowed_by = |part| earlier().find(|(_, earlier)| covers(earlier, part));
+            let shadowing_rules: Vec<_> = rule.iter().map(shadowed_by).collect();
+            let is_shadowed = shadowing_rules.iter().all(Option::is_some);
+            let denied = shadowing_rules
                 .iter()
                 .flatten()
                 .any(|(_, earlier)| earlier.action == Action::Deny);
-            if let (Some(part), Some(Some((hider, earlier)))) = (rule.first(), hiders.first())
-                && hidden
+            if let (Some(part), Some(Some((shadowed_by, earlier)))) =
+                (rule.first(), shadowing_rules.first())
+                && is_shadowed
             {
                 warnings.push(format!(
-                    "rule `{}` never matches: `{}` in `{hider}` comes first",
+                    "rule `{}` never matches: `{}` in `{shadowed_by}` comes first",
                     part.name, earlier.name
                 ));
             }
             reachable |=
-                rule.iter().any(|part| part.action == Action::Permit) && !(hidden && denied);
-            own.extend(rule.iter().map(|part| (owner.clone(), part.clone())));
+                rule.iter().any(|part| part.action == Action::Permit) && !(is_shadowed && denied);
+            own_rules.extend(rule.iter().map(|part| (owner.clone(), part.clone())));
         }
         if reachable {
             let warnings = warnings.into_iter().map(|message| (owner.clone(), message));
             validated.warnings.extend(warnings);
             validated.associations.push(association);
-            before.append(&mut own);
+            preceding_rules.append(&mut own_rules);
             let rules = rules.concat();
-            taken.push(Object { name: owner, rules });
+            kept.push(AssociationRules { name: owner, rules });
         } else {
             let message = format!(
                 "no rule with `action` 'Permit' can match: {}",
                 warnings.join("; ")
             );
-            let rejection = association.refuse("spec.rules", Reason::Shadowed, message);
+            let rejection = association.reject("spec.rules", Reason::Shadowed, message);
             validated.rejections.push(rejection);
         }
     }
-    validated.warnings.extend(policy_warnings(&taken));
+    validated.warnings.extend(policy_warnings(&kept));
 }

@@ -70,7 +70,7 @@ pub const PAUSED: &str = "paused";
 pub const MANAGEMENT_ACCESS: &str = "getvpn.dev/management-access";
 
 /// The [`MANAGEMENT_ACCESS`] value that suppresses the lockout warning.
-pub const NOBODY: &str = "none";
+pub const NO_MANAGEMENT_ACCESS: &str = "none";
 
 /// GetVpnGroup annotation that triggers one rekey for each new value.
 pub const REKEY_REQUESTED: &str = "getvpn.dev/rekey-requested-at";
@@ -91,16 +91,16 @@ pub const STATUS_MANAGER: &str = "getvpn-operator/status";
 /// A map from label keys to values.
 pub type Labels = BTreeMap<String, String>;
 
-pub(crate) static NONE: Labels = Labels::new();
+pub(crate) static EMPTY: Labels = Labels::new();
 
 /// Returns an object's labels, or an empty map if it has none.
-pub fn of(object: &ObjectMeta) -> &Labels {
-    object.labels.as_ref().unwrap_or(&NONE)
+pub fn get_all(object: &ObjectMeta) -> &Labels {
+    object.labels.as_ref().unwrap_or(&EMPTY)
 }
 
 /// Returns the value of an object's label.
 pub fn get<'a>(object: &'a ObjectMeta, label: &str) -> Option<&'a str> {
-    of(object).get(label).map(String::as_str)
+    get_all(object).get(label).map(String::as_str)
 }
 
 /// Returns the value of an object's annotation.
@@ -121,17 +121,17 @@ pub fn has_injection(namespace: &Labels) -> bool {
 }
 
 /// Returns the label key that marks a pod as belonging to the GroupMember `member`.
-pub fn membership(member: &str) -> String {
+pub fn membership_key(member: &str) -> String {
     format!("{MEMBERSHIP_PREFIX}{member}")
 }
 
 /// Returns the GroupMember name in a membership label key, or `None` for any other label.
-pub fn member_of(label: &str) -> Option<&str> {
+pub fn parse_membership_key(label: &str) -> Option<&str> {
     label.strip_prefix(MEMBERSHIP_PREFIX)
 }
 
 /// Returns the labels that every object of `group` carries.
-pub fn of_group(group: &str) -> Labels {
+pub fn for_group(group: &str) -> Labels {
     from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
@@ -140,7 +140,7 @@ pub fn of_group(group: &str) -> Labels {
 }
 
 /// Returns the labels of the operator's own objects.
-pub fn of_operator() -> Labels {
+pub fn for_operator() -> Labels {
     from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
@@ -153,9 +153,9 @@ pub fn key_servers(group: &str) -> Labels {
 }
 
 /// Returns whether `labels` contains every key and value in `match_labels`.
-pub fn fit(labels: &Labels, match_labels: &Labels) -> bool {
-    let mut wanted = match_labels.iter();
-    wanted.all(|(key, value)| labels.get(key) == Some(value))
+pub fn contains_all(labels: &Labels, match_labels: &Labels) -> bool {
+    let mut required = match_labels.iter();
+    required.all(|(key, value)| labels.get(key) == Some(value))
 }
 
 pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {

@@ -8,7 +8,7 @@ use crds::v1alpha1::{
 };
 use ipnet::IpNet;
 
-use crate::lists::distinct;
+use crate::lists::sorted_unique;
 
 /// UDP port for registration with NAT traversal.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
@@ -17,7 +17,7 @@ const DNS_PORT: u16 = 53;
 /// The addresses and ports that presets expand to in a member's environment. All fields are empty
 /// in a lab, and a gateway sets only `key_servers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct MemberEnvironment {
     /// Addresses of the pod's node, which are the sources of kubelet probes.
     pub node_addresses: Vec<IpAddr>,
     /// TCP ports of the containers' probes. If empty, no probe traffic is allowed.
@@ -37,7 +37,7 @@ pub struct Surroundings {
 
 /// Returns the flows that may pass unencrypted before registration, with presets expanded. Returns
 /// no flows for `FailOpen`, which blocks nothing.
-pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
+pub fn fail_close_exemptions(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     let spec = &member.spec;
     if spec.failure_mode == FailureMode::FailOpen {
         return Vec::new();
@@ -49,7 +49,7 @@ pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flo
         LocalBypass::Exclude => Vec::new(),
     };
     flows.extend(fail_closed.allow_clear);
-    flows.extend(presets(member, surroundings));
+    flows.extend(preset_flows(member, environment));
     flows
 }
 
@@ -57,61 +57,66 @@ pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flo
 ///
 /// A pod keeps these flows unencrypted after registration too, because the kubelet, DNS and the API
 /// server are never group members, whatever the rules cover. A fail-open member gets all presets.
-pub fn presets(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
+pub fn preset_flows(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     // Sort the presets, so that their order in the spec does not affect the result.
-    distinct(member.spec.fail_closed.clone().unwrap_or_default().presets)
+    sorted_unique(member.spec.fail_closed.clone().unwrap_or_default().presets)
         .into_iter()
-        .flat_map(|preset| expand(preset, surroundings))
+        .flat_map(|preset| expand_preset(preset, environment))
         .collect()
 }
 
 /// Returns whether the member has the preset `KubeletProbes`.
-pub(crate) fn admits_probes(member: &GroupMember) -> bool {
+pub(crate) fn allows_kubelet_probes(member: &GroupMember) -> bool {
     let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
     fail_closed.presets.contains(&Preset::KubeletProbes)
 }
 
 /// Returns the flows for one preset. Their names contain a dot, so they cannot collide with
 /// user-defined names.
-pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
+pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flow> {
     let ports = |ports: &[u16]| {
         ports
             .iter()
             .map(|port| PortRange(port.to_string()))
             .collect::<Vec<_>>()
     };
-    let flow = |index: usize, protocol, destination: Option<IpAddr>, to: &[u16]| Flow {
-        name: format!("preset.{}-{index}", word(preset)),
+    let flow = |index: usize, protocol, destination: Option<IpAddr>, remote_ports: &[u16]| Flow {
+        name: format!("preset.{}-{index}", preset_name(preset)),
         action: None,
         protocol,
         protocol_number: None,
         source: None,
-        destination: destination.map(host),
+        destination: destination.map(host_prefix),
         source_ports: Vec::new(),
-        destination_ports: ports(to),
+        destination_ports: ports(remote_ports),
     };
     match preset {
         // Flows describe outbound packets, so this flow matches the probe's response. The probe
         // itself matches in the reverse direction.
-        Preset::KubeletProbes if surroundings.probe_ports.is_empty() => Vec::new(),
+        Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
-            let nodes = surroundings.node_addresses.iter().enumerate();
+            let nodes = environment.node_addresses.iter().enumerate();
             nodes
                 .map(|(index, node)| Flow {
-                    source_ports: ports(&surroundings.probe_ports),
+                    source_ports: ports(&environment.probe_ports),
                     ..flow(index, Protocol::Tcp, Some(*node), &[])
                 })
                 .collect()
         }
         Preset::ClusterDns => {
-            let both = |server: &IpAddr| [(Protocol::Udp, *server), (Protocol::Tcp, *server)];
-            let servers = surroundings.dns_servers.iter().flat_map(both).enumerate();
+            let udp_and_tcp =
+                |server: &IpAddr| [(Protocol::Udp, *server), (Protocol::Tcp, *server)];
+            let servers = environment
+                .dns_servers
+                .iter()
+                .flat_map(udp_and_tcp)
+                .enumerate();
             servers
                 .map(|(index, (protocol, server))| flow(index, protocol, Some(server), &[DNS_PORT]))
                 .collect()
         }
         Preset::KubernetesApi => {
-            let servers = surroundings.api_servers.iter().enumerate();
+            let servers = environment.api_servers.iter().enumerate();
             servers
                 .map(|(index, (server, port))| flow(index, Protocol::Tcp, Some(*server), &[*port]))
                 .collect()
@@ -120,20 +125,20 @@ pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
         // Allow requests to a key server outside, and responses from a key server behind the
         // member.
         Preset::RegistrationTransit => {
-            let servers = surroundings.key_servers.iter();
+            let servers = environment.key_servers.iter();
             let sides = servers.flat_map(|server| [(server, false), (server, true)]);
             sides
                 .enumerate()
                 .map(|(index, (server, behind))| {
-                    let at = [server.port(), NAT_TRAVERSAL_PORT];
+                    let ike_ports = [server.port(), NAT_TRAVERSAL_PORT];
                     if behind {
                         Flow {
-                            source: Some(host(server.ip())),
-                            source_ports: ports(&at),
+                            source: Some(host_prefix(server.ip())),
+                            source_ports: ports(&ike_ports),
                             ..flow(index, Protocol::Udp, None, &[])
                         }
                     } else {
-                        flow(index, Protocol::Udp, Some(server.ip()), &at)
+                        flow(index, Protocol::Udp, Some(server.ip()), &ike_ports)
                     }
                 })
                 .collect()
@@ -154,7 +159,7 @@ pub fn service_port(registration: u16, nat_traversal: NatTraversal) -> u16 {
     }
 }
 
-fn word(preset: Preset) -> &'static str {
+fn preset_name(preset: Preset) -> &'static str {
     match preset {
         Preset::KubeletProbes => "kubelet-probes",
         Preset::ClusterDns => "cluster-dns",
@@ -164,6 +169,6 @@ fn word(preset: Preset) -> &'static str {
 }
 
 /// Returns the host prefix (/32 or /128) of `address`.
-fn host(address: IpAddr) -> Cidr {
+fn host_prefix(address: IpAddr) -> Cidr {
     Cidr(IpNet::from(address).to_string())
 }

@@ -10,12 +10,12 @@ mod common;
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crds::enrolment::{GroupOrigin, WatchAnswer};
+use crds::enrolment::{GroupOrigin, WatchResponse};
 use crds::identity::CertificateFiles;
 use crds::member_config::{
     AuthenticationConfig, GroupConfig, IkeConfig, LocalBypass, MemberConfig, MetricsConfig,
 };
-use crds::pod as place;
+use crds::pod as pod_layout;
 use crds::services::Services;
 use crds::v1alpha1::{
     AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol,
@@ -24,16 +24,22 @@ use crds::v1alpha1::{
 
 use crate::fingerprint;
 use crate::flow::ValueError;
-use crate::lists::distinct;
-use crate::member::{Surroundings, admits_probes, allow_clear, expand, presets, service_port};
+use crate::lists::sorted_unique;
+use crate::member::{
+    MemberEnvironment, allows_kubelet_probes, expand_preset, fail_close_exemptions, preset_flows,
+    service_port,
+};
 use crate::sharing::GroupKey;
 pub use common::{
-    Local, external_key_servers, group_config, host_config, identity, key_server_identity,
+    LocalGroupSettings, external_key_servers, group_config, host_config, identity,
+    key_server_identity,
 };
-use common::{entries, extend, group_name, host_name, is_closed, member_config};
+use common::{
+    all_fail_closed, extend_unique, fqdn_identity, group_name, member_config, to_config_entries,
+};
 
 /// Maximum number of entries that `gm-sidecar` accepts in `groups[].keyServers`.
-const MOST_KEY_SERVERS: usize = 8;
+const MAX_KEY_SERVERS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub struct PodIdentity<'a> {
@@ -63,14 +69,14 @@ pub struct Membership<'a> {
     /// Key servers of `host` that have an address.
     pub key_servers: Vec<KeyServer>,
     /// Addresses of the key servers' registration Service.
-    pub register: Vec<IpAddr>,
+    pub service_addresses: Vec<IpAddr>,
     /// Addresses of all member pods of `group`. May include this pod's addresses.
     pub receivers: Vec<IpAddr>,
 }
 
 /// The reason why a member's configuration cannot be built yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unready {
+pub enum ConfigNotReady {
     /// The group has no key server that the member could register with.
     #[error("no key server of group `{0}` has an address yet; the member will retry")]
     NoKeyServers(String),
@@ -82,45 +88,56 @@ pub enum Unready {
 }
 
 /// Builds the configuration of the pod's member, together with its revision.
-pub fn configuration(
+pub fn build_pod_config(
     pod: PodIdentity<'_>,
     memberships: &[Membership<'_>],
-    surroundings: &Surroundings,
+    environment: &MemberEnvironment,
     services: &Services,
-) -> Result<WatchAnswer, Unready> {
-    let primary = pod.addresses.first().ok_or(Unready::NoAddress)?;
+) -> Result<WatchResponse, ConfigNotReady> {
+    let primary = pod.addresses.first().ok_or(ConfigNotReady::NoAddress)?;
     let specs: Vec<&GroupMemberSpec> = memberships
         .iter()
         .map(|membership| &membership.member.spec)
         .collect();
-    let sidecar_probes = sidecar_probes(memberships, surroundings);
-    let mut clear = Vec::new();
-    if is_closed(&specs) {
-        extend(&mut clear, &sidecar_probes);
+    let sidecar_probes = sidecar_probe_flows(memberships, environment);
+    let mut plaintext_flows = Vec::new();
+    if all_fail_closed(&specs) {
+        extend_unique(&mut plaintext_flows, &sidecar_probes);
         for membership in memberships {
-            extend(&mut clear, &allow_clear(&membership.member, surroundings));
+            extend_unique(
+                &mut plaintext_flows,
+                &fail_close_exemptions(&membership.member, environment),
+            );
         }
     }
     // The member concatenates the bypass lists of its groups, so only the first group needs the
     // pod-wide flows.
-    let mut own = sidecar_probes;
+    let mut pod_flows = sidecar_probes;
     for membership in memberships {
-        extend(&mut own, &presets(&membership.member, surroundings));
+        extend_unique(
+            &mut pod_flows,
+            &preset_flows(&membership.member, environment),
+        );
     }
     // A pod without the `KubeletProbes` preset accepts no unencrypted traffic from nodes.
-    if memberships.iter().all(|it| admits_probes(&it.member)) {
-        extend(&mut own, &surroundings.node_port_flows);
+    if memberships
+        .iter()
+        .all(|it| allows_kubelet_probes(&it.member))
+    {
+        extend_unique(&mut pod_flows, &environment.node_port_flows);
     }
     let mut groups = memberships
         .iter()
-        .map(|membership| group(pod, primary, membership, std::mem::take(&mut own)))
-        .collect::<Result<Vec<_>, Unready>>()?;
-    let host_name = host_name(pod.name, pod.namespace);
+        .map(|membership| {
+            pod_group_config(pod, primary, membership, std::mem::take(&mut pod_flows))
+        })
+        .collect::<Result<Vec<_>, ConfigNotReady>>()?;
+    let host_name = fqdn_identity(pod.name, pod.namespace);
     // If any group identifies members by certificate subject, the subject becomes the member's
     // default identity.
     let by_subject = memberships
         .iter()
-        .find(|membership| membership.group.spec.goes_by_subject());
+        .find(|membership| membership.group.spec.uses_subject_identity());
     let identity = by_subject.map_or_else(
         || host_name.clone(),
         |membership| identity(membership.group, pod.name, pod.namespace),
@@ -129,44 +146,48 @@ pub fn configuration(
         // A subject identity requires a certificate, so groups with a pre-shared key use the
         // member's FQDN instead.
         for (group, membership) in groups.iter_mut().zip(memberships) {
-            let by_key =
+            let uses_psk =
                 membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey;
-            if by_key && group.protocol == KeyProtocol::GIkev2 {
+            if uses_psk && group.protocol == KeyProtocol::GIkev2 {
                 group.identity = Some(host_name.clone());
             }
         }
     }
-    let any = match primary {
+    let unspecified = match primary {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    let socket = format!("{}/{}", place::STATE_DIRECTORY, place::CONTROL_SOCKET_FILE);
+    let socket = format!(
+        "{}/{}",
+        pod_layout::STATE_DIRECTORY,
+        pod_layout::CONTROL_SOCKET_FILE
+    );
     let is_external = |it: &Membership<'_>| it.group.spec.external_key_servers.is_some();
     let document = MemberConfig {
-        tun_device: place::TUN_NAME.to_owned(),
+        tun_device: pod_layout::TUN_NAME.to_owned(),
         control_socket: Some(socket.into()),
         metrics: Some(MetricsConfig {
-            listen: SocketAddr::new(any, place::METRICS_PORT),
+            listen: SocketAddr::new(unspecified, pod_layout::METRICS_PORT),
         }),
-        allow_clear: entries(&clear)?,
+        allow_clear: to_config_entries(&plaintext_flows)?,
         // `allow_clear` already contains the bypass flows of each GroupMember that has
         // `localBypass: Include`.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
-                place::STANDARD_IKE_PORT
+                pod_layout::STANDARD_IKE_PORT
             } else {
-                place::IKE_PORT
+                pod_layout::IKE_PORT
             },
         },
         services: services.clone(),
-        network_policies: surroundings.network_policies.clone(),
-        ..member_config(place::MEMBER_NAME, identity, &specs, groups)
+        network_policies: environment.network_policies.clone(),
+        ..member_config(pod_layout::MEMBER_NAME, identity, &specs, groups)
     };
     let document = serde_json::to_value(document).expect("the configuration has only string keys");
     let origins = memberships.iter().filter_map(|membership| {
-        let made = |group: &GetVpnGroup| group.metadata.uid.clone();
-        let mut origin = vec![made(membership.group), made(membership.host)];
+        let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
+        let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
         // Omit a zero count of lost Raft clusters. The origin then matches that of older operators
         // without the counter, so an upgrade does not reset members.
         let key_servers = membership.host.status.as_ref();
@@ -175,15 +196,15 @@ pub fn configuration(
         origin.extend((lost > 0).then(|| Some(lost.to_string())));
         Some(GroupOrigin {
             group_id: u32::try_from(membership.group.spec.group_id).ok()?,
-            origin: fingerprint::of(&origin),
+            origin: fingerprint::hash_hex(&origin),
         })
     });
     let origins: Vec<GroupOrigin> = origins.collect();
-    Ok(WatchAnswer {
+    Ok(WatchResponse {
         revision: format!(
             "{}.{}",
-            fingerprint::of(&document),
-            fingerprint::of(&origins)
+            fingerprint::hash_hex(&document),
+            fingerprint::hash_hex(&origins)
         ),
         configuration: document,
         origins,
@@ -194,37 +215,43 @@ pub fn configuration(
 /// Returns the flows for the sidecar's own readiness probe if the `KubeletProbes` preset was
 /// removed after the pod's creation. A pod's probes are immutable, so without these flows the pod
 /// would never be ready again.
-fn sidecar_probes(memberships: &[Membership<'_>], surroundings: &Surroundings) -> Vec<Flow> {
-    if memberships.iter().any(|it| admits_probes(&it.member)) {
+fn sidecar_probe_flows(
+    memberships: &[Membership<'_>],
+    environment: &MemberEnvironment,
+) -> Vec<Flow> {
+    if memberships
+        .iter()
+        .any(|it| allows_kubelet_probes(&it.member))
+    {
         return Vec::new();
     }
-    let mut sidecar = surroundings.clone();
+    let mut sidecar = environment.clone();
     sidecar
         .probe_ports
-        .retain(|port| *port == place::METRICS_PORT);
-    expand(Preset::KubeletProbes, &sidecar)
+        .retain(|port| *port == pod_layout::METRICS_PORT);
+    expand_preset(Preset::KubeletProbes, &sidecar)
 }
 
-fn group(
+fn pod_group_config(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
     membership: &Membership<'_>,
     presets: Vec<Flow>,
-) -> Result<GroupConfig, Unready> {
-    let key = GroupKey::of(membership.group);
+) -> Result<GroupConfig, ConfigNotReady> {
+    let key = GroupKey::from_group(membership.group);
     let namespace = membership.group.metadata.namespace.as_deref();
     let namespace = namespace.unwrap_or(pod.namespace);
     let name = GroupKey { namespace, ..key }.directory(pod.namespace);
     let authentication = match membership.group.spec.authentication.mode {
         AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key(format!(
             "{}/{name}/{}",
-            place::PRE_SHARED_KEY_DIRECTORY,
-            place::PRE_SHARED_KEY_ENTRY
+            pod_layout::PRE_SHARED_KEY_DIRECTORY,
+            pod_layout::PRE_SHARED_KEY_ENTRY
         )),
         AuthenticationMode::Certificate => AuthenticationConfig::certificate(CertificateFiles {
-            chain_file: format!("{name}/{}", place::CHAIN_FILE).into(),
-            key_file: place::KEY_FILE.into(),
-            trust_file: format!("{name}/{}", place::GROUP_TRUST_FILE).into(),
+            chain_file: format!("{name}/{}", pod_layout::CHAIN_FILE).into(),
+            key_file: pod_layout::KEY_FILE.into(),
+            trust_file: format!("{name}/{}", pod_layout::GROUP_TRUST_FILE).into(),
         }),
     };
     let servers = membership.key_servers.iter();
@@ -232,12 +259,12 @@ fn group(
         .flat_map(|server| server.addresses.iter().copied())
         .collect();
     rekey_sources.sort_unstable();
-    let local = Local {
-        key_servers: key_servers(pod, primary, membership)?,
+    let local = LocalGroupSettings {
+        key_servers: ordered_key_servers(pod, primary, membership)?,
         key_server_identities: vec![key_server_identity(group_name(membership.host), namespace)],
         authentication,
-        clear: presets,
-        others: Some(receivers(pod, &membership.receivers)),
+        plaintext_flows: presets,
+        peer_addresses: Some(multicast_receivers(pod, &membership.receivers)),
         rekey_sources: Some(rekey_sources),
     };
     let member = &membership.member.spec;
@@ -246,11 +273,11 @@ fn group(
 
 /// Returns the destinations for head-end replication of multicast: the other members' addresses,
 /// sorted and deduplicated.
-fn receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
+fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
     let others = all
         .iter()
         .filter(|address| !pod.addresses.contains(address));
-    distinct(others.copied())
+    sorted_unique(others.copied())
 }
 
 /// Returns the key server addresses in the order in which the member tries them.
@@ -258,51 +285,52 @@ fn receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
 /// The GroupMember's order takes precedence over the group's. Unlisted key servers follow by
 /// ordinal, and the Service comes last. For each key server, an address in the pod's own IP family
 /// is preferred.
-fn key_servers(
+fn ordered_key_servers(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
     membership: &Membership<'_>,
-) -> Result<Vec<SocketAddr>, Unready> {
+) -> Result<Vec<SocketAddr>, ConfigNotReady> {
     let host = membership.host.spec.key_servers.as_ref();
-    let own = &membership.member.spec.key_server_order;
+    let member_order = &membership.member.spec.key_server_order;
     let order: &[Ordinal] = match host {
-        Some(host) if own.is_empty() => &host.registration.default_order,
-        _ => own,
+        Some(host) if member_order.is_empty() => &host.registration.default_order,
+        _ => member_order,
     };
-    let place = |ordinal: usize| {
+    let rank = |ordinal: usize| {
         order
             .iter()
-            .position(|wanted| usize::try_from(wanted.0) == Ok(ordinal))
+            .position(|listed| usize::try_from(listed.0) == Ok(ordinal))
             .unwrap_or(usize::MAX)
     };
     // Key servers accept registrations on the same port number as their Service.
     let port = host
         .and_then(|host| u16::try_from(host.service.port).ok())
-        .unwrap_or(place::STANDARD_IKE_PORT);
-    let reachable = |addresses: &[IpAddr]| {
-        let same = addresses
+        .unwrap_or(pod_layout::STANDARD_IKE_PORT);
+    let preferred_address = |addresses: &[IpAddr]| {
+        let same_family = addresses
             .iter()
             .find(|address| address.is_ipv4() == primary.is_ipv4());
-        same.or(addresses.first()).copied()
+        same_family.or(addresses.first()).copied()
     };
     let mut servers: Vec<&KeyServer> = membership.key_servers.iter().collect();
-    servers.sort_by_key(|server| (place(server.ordinal), server.ordinal));
+    servers.sort_by_key(|server| (rank(server.ordinal), server.ordinal));
     let spread = host.is_some_and(|host| host.registration.selection == KeyServerSelection::Spread);
-    if spread && own.is_empty() && !servers.is_empty() {
-        let first = fingerprint::number(&(pod.namespace, pod.name)) % servers.len() as u64;
+    if spread && member_order.is_empty() && !servers.is_empty() {
+        let first = fingerprint::hash_u64(&(pod.namespace, pod.name)) % servers.len() as u64;
         servers.rotate_left(usize::try_from(first).unwrap_or(0));
     }
     let mut found: Vec<SocketAddr> = servers
         .into_iter()
-        .filter_map(|server| reachable(&server.addresses))
+        .filter_map(|server| preferred_address(&server.addresses))
         .map(|address| SocketAddr::new(address, port))
         .collect();
-    let shared = service_port(port, membership.member.spec.nat_traversal);
-    let register = reachable(&membership.register).map(|address| SocketAddr::new(address, shared));
-    found.truncate(MOST_KEY_SERVERS - usize::from(register.is_some()));
-    found.extend(register);
+    let port_on_service = service_port(port, membership.member.spec.nat_traversal);
+    let service_address = preferred_address(&membership.service_addresses)
+        .map(|address| SocketAddr::new(address, port_on_service));
+    found.truncate(MAX_KEY_SERVERS - usize::from(service_address.is_some()));
+    found.extend(service_address);
     if found.is_empty() && membership.group.spec.external_key_servers.is_none() {
-        return Err(Unready::NoKeyServers(
+        return Err(ConfigNotReady::NoKeyServers(
             group_name(membership.group).to_owned(),
         ));
     }

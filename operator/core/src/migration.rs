@@ -11,19 +11,21 @@ use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOpt
 use crds::v1alpha1::{Migration, MigrationMode, MigrationStatus, OnFailure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::conditions::{Finding, MIGRATED, MIGRATION_FAILED, MIGRATION_PAUSED, PAUSED, STALLED};
+use crate::conditions::{
+    ConditionUpdate, MIGRATED, MIGRATION_FAILED, MIGRATION_PAUSED, PAUSED, STALLED,
+};
 use crate::{fingerprint, labels};
 
 /// The reason of [`MIGRATED`] while a migration is in progress.
 pub const MIGRATING: &str = "Migrating";
 
 /// The `waitingFor` value of a paused migration.
-const IS_PAUSED: &str = "`migration.mode` of the group is 'Paused'";
+const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
 
 /// The observations that block a migration at its current step. Each message names the affected
 /// members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Evidence {
+pub struct MigrationBlockers {
     /// Set if some members may not have applied the current step yet.
     pub not_applied: Option<String>,
     /// Set if advancing to the next step would drop traffic.
@@ -34,20 +36,20 @@ pub struct Evidence {
 
 /// The migration state machine for one group or GroupMember.
 #[derive(Clone, Copy)]
-pub struct Controller<'a> {
+pub struct MigrationPlanner<'a> {
     pub spec: &'a Migration,
     pub object: &'a ObjectMeta,
     pub goal: MigrationStep,
     pub now: &'a Time,
 }
 
-impl Controller<'_> {
+impl MigrationPlanner<'_> {
     /// Returns the initial status. The migration goes step by step if traffic already
     /// `flows_unencrypted`, and otherwise starts at the goal.
     pub fn start(&self, flows_unencrypted: bool) -> MigrationStatus {
         match flows_unencrypted {
-            true => self.at(InboundOnly, Some(InboundOnly)),
-            false => self.at(self.goal, None),
+            true => self.status_at(InboundOnly, Some(InboundOnly)),
+            false => self.status_at(self.goal, None),
         }
     }
 
@@ -55,29 +57,30 @@ impl Controller<'_> {
     pub fn advance(
         &self,
         current: &MigrationStatus,
-        evidence: impl FnOnce() -> Evidence,
+        blockers: impl FnOnce() -> MigrationBlockers,
     ) -> MigrationStatus {
         let (step, goal) = (current.step, self.goal);
-        let retry = fingerprint::of(&labels::annotation(self.object, labels::RETRY_REQUESTED));
+        let retry =
+            fingerprint::hash_hex(&labels::annotation(self.object, labels::RETRY_REQUESTED));
         let is_rolled_back = step < goal && current.last_handled_retry.as_ref() == Some(&retry);
         if is_rolled_back || (step == goal && current.from.is_none()) {
             return current.clone();
         }
         let Some(from) = current.from else {
-            return self.at(step, Some(step));
+            return self.status_at(step, Some(step));
         };
-        let evidence = evidence();
+        let blockers = blockers();
         let wait = |reason| MigrationStatus {
             waiting_for: Some(reason),
             ..current.clone()
         };
-        let is_watching = step == InboundOptional && step < goal;
-        if let failure @ Some(_) = evidence.failure.filter(|_| is_watching) {
+        let is_monitoring = step == InboundOptional && step < goal;
+        if let failure @ Some(_) = blockers.failure.filter(|_| is_monitoring) {
             return match self.spec.on_failure == OnFailure::RollBack && from < step {
                 true => MigrationStatus {
                     failure,
                     last_handled_retry: Some(retry),
-                    ..self.at(InboundOnly, Some(from))
+                    ..self.status_at(InboundOnly, Some(from))
                 },
                 false => MigrationStatus {
                     failure,
@@ -87,11 +90,11 @@ impl Controller<'_> {
             };
         }
         if current.failure.is_some() {
-            return self.at(step, Some(from));
+            return self.status_at(step, Some(from));
         }
         // Leaving `Strict` only accepts traffic from outsiders again, so it need not wait for other
         // members.
-        if let Some(reason) = evidence
+        if let Some(reason) = blockers
             .not_applied
             .filter(|_| step != Strict || goal == Strict)
         {
@@ -106,10 +109,11 @@ impl Controller<'_> {
         }
         if step < goal {
             let hold = self.spec.hold_seconds;
-            let paused = (self.spec.mode == MigrationMode::Paused).then(|| IS_PAUSED.to_owned());
-            let holding = (is_watching && self.seconds_at_step(current) <= hold.into())
+            let paused =
+                (self.spec.mode == MigrationMode::Paused).then(|| PAUSED_MESSAGE.to_owned());
+            let holding = (is_monitoring && self.seconds_at_step(current) <= hold.into())
                 .then(|| format!("watching the encrypted traffic for {hold} s"));
-            if let Some(reason) = paused.or(evidence.not_ready).or(holding) {
+            if let Some(reason) = paused.or(blockers.not_ready).or(holding) {
                 return wait(reason);
             }
         }
@@ -119,10 +123,10 @@ impl Controller<'_> {
             (InboundOptional, true) | (Strict, _) => Bidirectional,
             (Bidirectional, true) => Strict,
         };
-        self.at(next, Some(from))
+        self.status_at(next, Some(from))
     }
 
-    fn at(&self, step: MigrationStep, from: Option<MigrationStep>) -> MigrationStatus {
+    fn status_at(&self, step: MigrationStep, from: Option<MigrationStep>) -> MigrationStatus {
         MigrationStatus {
             step,
             from,
@@ -139,7 +143,7 @@ impl Controller<'_> {
 }
 
 /// Returns the conditions for a status, [`MIGRATED`] first.
-pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
+pub fn conditions(status: &MigrationStatus) -> Vec<ConditionUpdate> {
     let step = status.step;
     if let Some(failure) = &status.failure {
         let message = match status.last_handled_retry {
@@ -149,12 +153,12 @@ pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
             None => format!("holding at {step:?}: {failure}"),
         };
         return vec![
-            Finding::new(MIGRATED, false, MIGRATION_FAILED, &message),
-            Finding::new(STALLED, true, MIGRATION_FAILED, message),
+            ConditionUpdate::new(MIGRATED, false, MIGRATION_FAILED, &message),
+            ConditionUpdate::new(STALLED, true, MIGRATION_FAILED, message),
         ];
     }
     if status.from.is_none() {
-        return vec![Finding::new(
+        return vec![ConditionUpdate::new(
             MIGRATED,
             true,
             "Complete",
@@ -165,19 +169,20 @@ pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
         .waiting_for
         .as_deref()
         .unwrap_or("sending the step to the members");
-    let mut findings = vec![Finding::new(
+    let mut updates = vec![ConditionUpdate::new(
         MIGRATED,
         false,
         MIGRATING,
         format!("{step:?}: {reason}"),
     )];
-    findings.extend(
-        (reason == IS_PAUSED).then(|| Finding::new(PAUSED, true, MIGRATION_PAUSED, reason)),
+    updates.extend(
+        (reason == PAUSED_MESSAGE)
+            .then(|| ConditionUpdate::new(PAUSED, true, MIGRATION_PAUSED, reason)),
     );
-    findings
+    updates
 }
 
 /// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.
-fn describe(what: &str, names: impl IntoIterator<Item = String>) -> Option<String> {
-    crate::lists::first_few(names).map(|names| format!("{what}: {names}"))
+fn describe(problem: &str, names: impl IntoIterator<Item = String>) -> Option<String> {
+    crate::lists::join_truncated(names).map(|names| format!("{problem}: {names}"))
 }

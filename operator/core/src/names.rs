@@ -40,7 +40,7 @@ pub fn reader_secret(group: &str) -> String {
 
 /// Returns the name of the Secret, in the operator's namespace, with the private keys of a group's
 /// CAs.
-pub fn authority_secret(namespace: &str, group: &str) -> String {
+pub fn ca_secret(namespace: &str, group: &str) -> String {
     format!("authority.{namespace}.{group}")
 }
 
@@ -79,32 +79,35 @@ pub fn service_host(service: &str, namespace: &str) -> String {
 
 /// Returns the name of a key server's PersistentVolumeClaim.
 pub fn volume_claim(group: &str, ordinal: usize) -> String {
-    format!("{VOLUME}-{}", pod(group, ordinal))
+    format!("{STATE_VOLUME}-{}", pod(group, ordinal))
 }
 
 /// Name of the volume with a key server's state.
-pub const VOLUME: &str = "state";
+pub const STATE_VOLUME: &str = "state";
 
 /// Returns the organizational unit (OU) in the certificate subjects of a group's members.
-pub fn group_unit(namespace: &str, group: &str) -> String {
+pub fn organizational_unit(namespace: &str, group: &str) -> String {
     format!("{namespace}.{group}")
 }
 
 /// Returns the RFC 4514 certificate subject of the member with `identity`. The patterns in
 /// `authorization.subjects` are matched against this string.
 pub fn member_subject(identity: &str, namespace: &str, group: &str) -> String {
-    format!("CN={identity},OU={},O=getvpn", group_unit(namespace, group))
+    format!(
+        "CN={identity},OU={},O=getvpn",
+        organizational_unit(namespace, group)
+    )
 }
 
 /// Extracts the lowercase member name from `listed`, a `KIND:VALUE` identity as key servers report
 /// it. For a subject built by [`member_subject`], the name is the common name.
-pub fn listed_member(listed: &str, namespace: &str, group: &str) -> String {
+pub fn member_name_from_identity(listed: &str, namespace: &str, group: &str) -> String {
     let value = listed.split_once(':').map_or(listed, |(_, value)| value);
-    let nobody = member_subject("", namespace, group);
-    let behind_name = nobody.trim_start_matches("CN=");
+    let empty_subject = member_subject("", namespace, group);
+    let subject_suffix = empty_subject.trim_start_matches("CN=");
     let name = value
         .strip_prefix("CN=")
-        .and_then(|rest| rest.strip_suffix(behind_name));
+        .and_then(|rest| rest.strip_suffix(subject_suffix));
     name.unwrap_or(value).to_ascii_lowercase()
 }
 
@@ -113,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pods_of_the_group_itself_have_an_ordinal() {
+    fn parses_ordinal_only_for_own_pods() {
         assert_eq!(ordinal("voice", &pod("voice", 7)), Some(7));
         for other in [
             "voice-ks-",
@@ -127,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_and_the_set_it_is_in_read_the_same_subject() {
+    fn formats_member_subject() {
         assert_eq!(
             member_subject("web-0.wan.member.getvpn", "wan", "voice"),
             "CN=web-0.wan.member.getvpn,OU=wan.voice,O=getvpn"
@@ -135,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_known_by_its_name_also_where_it_names_itself_by_subject() {
+    fn extracts_member_name_from_fqdn_and_subject() {
         let own = "web-0.wan.member.getvpn";
         let by_subject = format!("DistinguishedName:{}", member_subject(own, "wan", "voice"));
         for (listed, name) in [
@@ -147,7 +150,7 @@ mod tests {
             ),
             ("Address:2001:db8::1", "2001:db8::1"),
         ] {
-            assert_eq!(listed_member(listed, "wan", "voice"), name);
+            assert_eq!(member_name_from_identity(listed, "wan", "voice"), name);
         }
     }
 }

@@ -10,10 +10,11 @@ use crds::v1alpha1::{
 };
 
 use crate::group::{
-    self, Reason, Rejection, ValidatedGroup, age, name, names_group, same_namespace,
+    self, Reason, Rejection, ValidatedGroup, creation_order_key, name, references_group,
+    same_namespace,
 };
 use crate::labels::{self, Labels};
-use crate::rejection::Refuse;
+use crate::rejection::Reject;
 use crate::sharing::{self, GroupKey};
 
 /// Path of the field through which an object references its group.
@@ -21,7 +22,7 @@ const GROUP_REF: &str = "spec.groupRef.name";
 
 /// The validation result for one group and the objects that reference it.
 #[derive(Clone, Debug)]
-pub struct JudgedGroup<'a> {
+pub struct GroupValidation<'a> {
     pub group: &'a GetVpnGroup,
     /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
     /// references. `None` with `externalKeyServers`.
@@ -37,22 +38,25 @@ pub struct JudgedGroup<'a> {
 
 /// The validation result for a set of objects.
 #[derive(Clone, Debug)]
-pub struct Judgement<'a> {
+pub struct ValidationReport<'a> {
     /// Every group, in the order given.
-    pub groups: Vec<JudgedGroup<'a>>,
+    pub groups: Vec<GroupValidation<'a>>,
     /// Rejections of SecurityAssociations and GroupMembers whose group is missing or incompatible
     /// with them.
-    pub strays: Vec<Rejection>,
+    pub ungrouped_rejections: Vec<Rejection>,
 }
 
-impl<'a> Judgement<'a> {
+impl<'a> ValidationReport<'a> {
     /// Returns the rejections of all objects.
     pub fn rejections(&self) -> impl Iterator<Item = &Rejection> {
-        let of_groups = self.groups.iter().flat_map(|judged| match &judged.outcome {
-            Ok(validated) => validated.rejections.iter(),
-            Err(rejections) => rejections.iter(),
-        });
-        of_groups.chain(&self.strays)
+        let group_rejections =
+            self.groups
+                .iter()
+                .flat_map(|validation| match &validation.outcome {
+                    Ok(validated) => validated.rejections.iter(),
+                    Err(rejections) => rejections.iter(),
+                });
+        group_rejections.chain(&self.ungrouped_rejections)
     }
 
     /// Returns the rejection of the object with `kind` and `name`, if any.
@@ -62,9 +66,9 @@ impl<'a> Judgement<'a> {
     }
 
     /// Returns the validation result for the group `name`.
-    pub fn find(&self, name: &str) -> Option<&JudgedGroup<'a>> {
+    pub fn find(&self, name: &str) -> Option<&GroupValidation<'a>> {
         let mut groups = self.groups.iter();
-        groups.find(|judged| judged.group.metadata.name.as_deref() == Some(name))
+        groups.find(|validation| validation.group.metadata.name.as_deref() == Some(name))
     }
 
     /// Returns the group `name` if it passed validation.
@@ -79,7 +83,7 @@ pub fn validate<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
-) -> Judgement<'a> {
+) -> ValidationReport<'a> {
     validate_with_shared(groups, associations, members, &[] as &[GetVpnGroup])
 }
 
@@ -90,70 +94,71 @@ pub fn validate_with_shared<'a>(
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
     shared: &[impl Borrow<GetVpnGroup>],
-) -> Judgement<'a> {
+) -> ValidationReport<'a> {
     let groups: Vec<&GetVpnGroup> = groups.iter().map(Borrow::borrow).collect();
     let associations: Vec<&SecurityAssociation> = associations.iter().map(Borrow::borrow).collect();
-    let judge = |group: &&'a GetVpnGroup| judge(group, &groups, &associations);
-    let mut judged: Vec<JudgedGroup<'a>> = groups.iter().map(judge).collect();
-    refuse_equal_numbers(&mut judged);
-    let mut strays = Vec::new();
+    let validate_one = |group: &&'a GetVpnGroup| validate_group(group, &groups, &associations);
+    let mut validation: Vec<GroupValidation<'a>> = groups.iter().map(validate_one).collect();
+    reject_duplicate_group_ids(&mut validation);
+    let mut ungrouped_rejections = Vec::new();
     for object in associations {
-        let wanted = &object.spec.group_ref.name;
-        let is_named = |group: &&GetVpnGroup| names_group(&object.metadata, wanted, group);
-        if !groups.iter().any(is_named) {
-            strays.push(not_found(object, GROUP_REF, wanted));
+        let group_ref = &object.spec.group_ref.name;
+        let is_referenced =
+            |group: &&GetVpnGroup| references_group(&object.metadata, group_ref, group);
+        if !groups.iter().any(is_referenced) {
+            ungrouped_rejections.push(not_found(object, GROUP_REF, group_ref));
         }
     }
-    let key_servers = labels_of_key_servers(&groups);
+    let key_servers = key_server_pod_labels(&groups);
     for member in members.iter().map(Borrow::borrow) {
-        let wanted = GroupKey::of_member(member);
-        let judged = judged
+        let group_ref = GroupKey::from_member(member);
+        let validation = validation
             .iter_mut()
-            .find(|it| GroupKey::of(it.group) == wanted);
-        let given = judged.as_ref().map(|it| it.group);
-        let group = if sharing::is_foreign(member) {
-            let own = sharing::namespace(&member.metadata);
+            .find(|it| GroupKey::from_group(it.group) == group_ref);
+        let given = validation.as_ref().map(|it| it.group);
+        let group = if sharing::is_cross_namespace(member) {
+            let member_namespace = sharing::namespace(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
-                .filter(|group| sharing::may_allow(group, own))
-                .or_else(|| shared.find(|group| GroupKey::of(group) == wanted));
-            sharing::check(member, group)
+                .filter(|group| sharing::may_allow(group, member_namespace))
+                .or_else(|| shared.find(|group| GroupKey::from_group(group) == group_ref));
+            sharing::check_cross_namespace_ref(member, group)
         } else {
-            given.ok_or_else(|| not_found(member, GROUP_REF, wanted.name))
+            given.ok_or_else(|| not_found(member, GROUP_REF, group_ref.name))
         };
-        let host = judged.as_ref().and_then(|it| it.host);
+        let host = validation.as_ref().and_then(|it| it.host);
         let checked = group.and_then(|group| {
-            check_order(member, host.unwrap_or(group))?;
+            check_key_server_order(member, host.unwrap_or(group))?;
             check_nat_traversal(member, group)?;
             check_selector(member, &key_servers)
         });
-        match (checked, judged) {
-            (Ok(()), Some(judged)) => judged.members.push(member),
+        match (checked, validation) {
+            (Ok(()), Some(validation)) => validation.members.push(member),
             (Ok(()), None) => {}
-            (Err(rejection), _) => strays.push(rejection),
+            (Err(rejection), _) => ungrouped_rejections.push(rejection),
         }
     }
-    Judgement {
-        groups: judged,
-        strays,
+    ValidationReport {
+        groups: validation,
+        ungrouped_rejections,
     }
 }
 
 /// Validates one group and its SecurityAssociations, but not its GroupMembers.
-fn judge<'a>(
+fn validate_group<'a>(
     group: &'a GetVpnGroup,
     groups: &[&'a GetVpnGroup],
     associations: &[&'a SecurityAssociation],
-) -> JudgedGroup<'a> {
+) -> GroupValidation<'a> {
     let associations = associations.iter().copied();
-    let (host, outcome) = match host(groups, group) {
+    let (host, outcome) = match find_host(groups, group) {
         // External key servers define their groups' rules, so SecurityAssociations do not apply.
         _ if group.spec.external_key_servers.is_some() => {
             let message = "the group has `externalKeyServers`, which define its rules; configure the rules on those key servers and delete this object";
-            let refused = associations
-                .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
-                .map(|it| it.refuse(GROUP_REF, Reason::InvalidReference, message));
-            (None, Err(refused.collect()))
+            let rejections = associations
+                .filter(|it| references_group(&it.metadata, &it.spec.group_ref.name, group))
+                .map(|it| it.reject(GROUP_REF, Reason::InvalidReference, message));
+            (None, Err(rejections.collect()))
         }
         Ok(host) => {
             let shared = check_sharing(groups, group);
@@ -162,7 +167,7 @@ fn judge<'a>(
         }
         Err(rejection) => (None, Err(vec![rejection])),
     };
-    JudgedGroup {
+    GroupValidation {
         group,
         host,
         outcome,
@@ -172,21 +177,21 @@ fn judge<'a>(
 
 fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), Rejection> {
     let external = group.spec.external_key_servers.as_ref();
-    let by_gdoi = external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi);
-    if !by_gdoi || member.spec.nat_traversal != NatTraversal::Required {
+    let uses_gdoi = external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi);
+    if !uses_gdoi || member.spec.nat_traversal != NatTraversal::Required {
         return Ok(());
     }
     let message = "cannot be required with GDOI; use 'Auto' or 'Disabled'";
-    Err(member.refuse("spec.natTraversal", Reason::InvalidValue, message))
+    Err(member.reject("spec.natTraversal", Reason::InvalidValue, message))
 }
 
-fn not_found(object: &impl Refuse, field: &str, group: &str) -> Rejection {
+fn not_found(object: &impl Reject, field: &str, group: &str) -> Rejection {
     let message = format!("there is no GetVpnGroup `{group}` in this namespace");
-    object.refuse(field, Reason::GroupNotFound, message)
+    object.reject(field, Reason::GroupNotFound, message)
 }
 
 /// Returns the group whose key servers serve `group`.
-fn host<'a>(
+fn find_host<'a>(
     groups: &[&'a GetVpnGroup],
     group: &'a GetVpnGroup,
 ) -> Result<&'a GetVpnGroup, Rejection> {
@@ -194,15 +199,15 @@ fn host<'a>(
         return Ok(group);
     };
     let field = "spec.keyServersFrom.groupRef.name";
-    let wanted = &from.group_ref.name;
+    let host_name = &from.group_ref.name;
     let mut all = groups.iter().copied();
-    let host = all.find(|other| names_group(&group.metadata, wanted, other));
-    let host = host.ok_or_else(|| not_found(group, field, wanted))?;
+    let host = all.find(|other| references_group(&group.metadata, host_name, other));
+    let host = host.ok_or_else(|| not_found(group, field, host_name))?;
     if host.spec.key_servers.is_none() {
         let message = format!(
-            "`{wanted}` has no key servers of its own; reference a group that has `keyServers`"
+            "`{host_name}` has no key servers of its own; reference a group that has `keyServers`"
         );
-        return Err(group.refuse(field, Reason::InvalidReference, message));
+        return Err(group.reject(field, Reason::InvalidReference, message));
     }
     Ok(host)
 }
@@ -212,7 +217,7 @@ fn host<'a>(
 fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec<Rejection>> {
     let guest = groups.iter().find(|other| {
         let from = other.spec.key_servers_from.as_ref();
-        from.is_some_and(|from| names_group(&other.metadata, &from.group_ref.name, group))
+        from.is_some_and(|from| references_group(&other.metadata, &from.group_ref.name, group))
     });
     match guest {
         Some(guest) if group.spec.authorization.mode == AuthorizationMode::Disabled => {
@@ -221,53 +226,55 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
                 name(&guest.metadata)
             );
             let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
-            Err(vec![group.refuse(field, reason, message)])
+            Err(vec![group.reject(field, reason, message)])
         }
         _ => Ok(()),
     }
 }
 
 /// Rejects all but the oldest of the groups that have the same ID on the same key servers.
-fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
-    let mut by_age: Vec<&mut JudgedGroup<'_>> = judged.iter_mut().collect();
-    by_age.sort_by_cached_key(|judged| age(&judged.group.metadata));
+fn reject_duplicate_group_ids(validation: &mut [GroupValidation<'_>]) {
+    let mut by_age: Vec<&mut GroupValidation<'_>> = validation.iter_mut().collect();
+    by_age.sort_by_cached_key(|validation| creation_order_key(&validation.group.metadata));
     let mut owners: HashMap<(*const GetVpnGroup, i32), &GetVpnGroup> = HashMap::new();
-    for judged in by_age {
-        let Some(host) = judged.host else { continue };
-        let (group, number) = (judged.group, judged.group.spec.group_id);
-        let owner = *owners.entry((host, number)).or_insert(group);
+    for validation in by_age {
+        let Some(host) = validation.host else {
+            continue;
+        };
+        let (group, group_id) = (validation.group, validation.group.spec.group_id);
+        let owner = *owners.entry((host, group_id)).or_insert(group);
         if !std::ptr::eq(owner, group) {
             let owner = name(&owner.metadata);
             let message =
-                format!("group ID {number} is already used by `{owner}` on the same key servers");
-            let rejection = group.refuse("spec.groupID", Reason::GroupIdConflict, message);
-            judged.outcome = Err(vec![rejection]);
+                format!("group ID {group_id} is already used by `{owner}` on the same key servers");
+            let rejection = group.reject("spec.groupID", Reason::GroupIdConflict, message);
+            validation.outcome = Err(vec![rejection]);
         }
     }
 }
 
 /// Checks that `keyServerOrder` lists only existing key servers.
-fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection> {
+fn check_key_server_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection> {
     let replicas = match &host.spec.external_key_servers {
         Some(external) => i32::try_from(external.addresses.len()).ok(),
         None => host.spec.key_servers.as_ref().map(|it| it.replicas),
     };
     let Some(count) = replicas else { return Ok(()) };
     let mut order = member.spec.key_server_order.iter();
-    let Some(Ordinal(beyond)) = order.find(|ordinal| ordinal.0 >= count) else {
+    let Some(Ordinal(out_of_range)) = order.find(|ordinal| ordinal.0 >= count) else {
         return Ok(());
     };
     let message =
-        format!("refers to key server {beyond}, but the group has {count}, numbered from 0");
-    Err(member.refuse("spec.keyServerOrder", Reason::InvalidValue, message))
+        format!("refers to key server {out_of_range}, but the group has {count}, numbered from 0");
+    Err(member.reject("spec.keyServerOrder", Reason::InvalidValue, message))
 }
 
 /// Returns each group that has its own key servers, with the labels of the key server pods.
-fn labels_of_key_servers<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
+fn key_server_pod_labels<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
     let labels = |group: &&'a GetVpnGroup| {
         let mut labels = group.spec.key_servers.as_ref()?.pod_metadata.labels.clone();
         let group_name = name(&group.metadata);
-        labels.extend(labels::of_group(&group_name));
+        labels.extend(labels::for_group(&group_name));
         labels.extend(labels::key_servers(&group_name));
         Some((*group, labels))
     };
@@ -283,16 +290,18 @@ fn check_selector(
     let Some(selector) = &member.spec.pod_selector else {
         return Ok(());
     };
-    let wanted = &selector.match_labels;
+    let match_labels = &selector.match_labels;
     let mut key_servers = key_servers.iter();
-    let chosen = key_servers.find(|(_, own)| !wanted.is_empty() && labels::fit(own, wanted));
-    match chosen {
+    let matched = key_servers.find(|(_, pod_labels)| {
+        !match_labels.is_empty() && labels::contains_all(pod_labels, match_labels)
+    });
+    match matched {
         Some((group, _)) if same_namespace(&member.metadata, &group.metadata) => {
             let message = format!(
                 "selects the key servers of `{}`; a key server cannot be a member: use labels that only members have",
                 name(&group.metadata)
             );
-            Err(member.refuse(
+            Err(member.reject(
                 "spec.podSelector.matchLabels",
                 Reason::InvalidValue,
                 message,

@@ -23,11 +23,11 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt};
 
 use crate::labels;
-use crate::lists::distinct;
-use crate::services::protocol;
+use crate::lists::sorted_unique;
+use crate::services::parse_protocol;
 
 pub use crate::labels::Labels;
-pub use transport::for_the_network;
+pub use transport::companion_policy;
 
 /// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]
@@ -40,27 +40,30 @@ pub struct PolicyPod<'a> {
 
 /// Returns the traffic that the namespace's `policies` allow for the `local` pod. `members` are the
 /// possible peers of encrypted traffic.
-pub fn allowed<'a>(
-    own: PolicyPod<'_>,
+pub fn allowed_traffic<'a>(
+    local: PolicyPod<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
     members: &[PolicyPod<'_>],
 ) -> NetworkPolicies {
     let mut allowed = NetworkPolicies::default();
     for policy in policies {
         let Some(spec) = &policy.spec else { continue };
-        if !selects(spec.pod_selector.as_ref(), labels::of(&own.pod.metadata)) {
+        if !selector_matches(
+            spec.pod_selector.as_ref(),
+            labels::get_all(&local.pod.metadata),
+        ) {
             continue;
         }
-        let scene = Scene { own, members };
-        let (ingress, egress) = directions(spec);
+        let context = PolicyContext { local, members };
+        let (ingress, egress) = policy_types(spec);
         if ingress {
             let rules = spec.ingress.iter().flatten();
-            let found = rules.flat_map(|rule| scene.ingress(rule));
+            let found = rules.flat_map(|rule| context.ingress(rule));
             allowed.ingress.get_or_insert_default().extend(found);
         }
         if egress {
             let rules = spec.egress.iter().flatten();
-            let found = rules.flat_map(|rule| scene.egress(rule));
+            let found = rules.flat_map(|rule| context.egress(rule));
             allowed.egress.get_or_insert_default().extend(found);
         }
     }
@@ -75,19 +78,20 @@ pub fn allowed<'a>(
 
 /// Returns whether the traffic that `policy` allows for `pod` can depend on the member pods in
 /// `namespace`.
-pub fn depends_on(
+pub fn depends_on_namespace(
     pod: &Pod,
     policy: &NetworkPolicy,
     namespace: &str,
     namespace_labels: &Labels,
 ) -> bool {
-    let applies =
-        |it: &&NetworkPolicySpec| selects(it.pod_selector.as_ref(), labels::of(&pod.metadata));
+    let applies = |it: &&NetworkPolicySpec| {
+        selector_matches(it.pod_selector.as_ref(), labels::get_all(&pod.metadata))
+    };
     let Some(spec) = policy.spec.as_ref().filter(applies) else {
         return false;
     };
     // getvpn's own policies select only key servers and the operator.
-    if transport::is_ours(policy) {
+    if transport::is_getvpn_policy(policy) {
         return false;
     }
     let (ingress, mut egress) = (spec.ingress.iter().flatten(), spec.egress.iter().flatten());
@@ -97,34 +101,35 @@ pub fn depends_on(
         .flatten();
     peers.any(|peer| selects_namespace(pod, peer, Some(namespace), namespace_labels))
         || egress.any(|rule| {
-            rule.to.as_ref().is_none_or(Vec::is_empty) && rule.ports.iter().flatten().any(is_named)
+            rule.to.as_ref().is_none_or(Vec::is_empty)
+                && rule.ports.iter().flatten().any(is_named_port)
         })
 }
 
 /// Returns whether `peer`, in a policy for the `local` pod, selects pods in the given namespace.
 fn selects_namespace(
-    own: &Pod,
+    local: &Pod,
     peer: &NetworkPolicyPeer,
     name: Option<&str>,
     labels: &Labels,
 ) -> bool {
     peer.ip_block.is_none()
         && match &peer.namespace_selector {
-            Some(selector) => selects(Some(selector), labels),
-            None => name == own.metadata.namespace.as_deref(),
+            Some(selector) => selector_matches(Some(selector), labels),
+            None => name == local.metadata.namespace.as_deref(),
         }
 }
 
-fn is_named(port: &NetworkPolicyPort) -> bool {
+fn is_named_port(port: &NetworkPolicyPort) -> bool {
     matches!(port.port, Some(IntOrString::String(_)))
 }
 
 /// Returns whether a policy restricts ingress and egress, in that order.
-fn directions(spec: &NetworkPolicySpec) -> (bool, bool) {
+fn policy_types(spec: &NetworkPolicySpec) -> (bool, bool) {
     match &spec.policy_types {
         Some(types) if !types.is_empty() => {
-            let is = |wanted: &str| types.iter().any(|it| it == wanted);
-            (is("Ingress"), is("Egress"))
+            let has_type = |policy_type: &str| types.iter().any(|it| it == policy_type);
+            (has_type("Ingress"), has_type("Egress"))
         }
         _ => (
             true,
@@ -135,90 +140,94 @@ fn directions(spec: &NetworkPolicySpec) -> (bool, bool) {
 
 /// Returns whether `selector` matches `object_labels`. An absent or empty selector matches
 /// everything.
-fn selects(selector: Option<&LabelSelector>, own: &Labels) -> bool {
+fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) -> bool {
     let Some(selector) = selector else {
         return true;
     };
     // A selector with an unknown operator matches nothing.
-    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(own))
+    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(object_labels))
 }
 
 /// The local pod and its possible peers, against which a policy's rules are resolved.
-struct Scene<'a> {
-    own: PolicyPod<'a>,
+struct PolicyContext<'a> {
+    local: PolicyPod<'a>,
     members: &'a [PolicyPod<'a>],
 }
 
-impl Scene<'_> {
+impl PolicyContext<'_> {
     fn ingress(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
-        let wanted = rule.ports.as_deref().unwrap_or_default();
+        let rule_ports = rule.ports.as_deref().unwrap_or_default();
         // For ingress, named ports resolve against the local pod.
-        let Some(ports) = ports(wanted, Some(self.own.pod)) else {
+        let Some(ports) = resolve_ports(rule_ports, Some(self.local.pod)) else {
             return Vec::new();
         };
         let peers = rule.from.as_deref().unwrap_or_default();
-        self.ends(peers)
+        self.resolve_peers(peers)
             .into_iter()
-            .map(|ends| ends.with(&ports))
+            .map(|peer_networks| peer_networks.with_ports(&ports))
             .collect()
     }
 
     fn egress(&self, rule: &NetworkPolicyEgressRule) -> Vec<Allowed> {
-        let wanted = rule.ports.as_deref().unwrap_or_default();
+        let rule_ports = rule.ports.as_deref().unwrap_or_default();
         let peers = rule.to.as_deref().unwrap_or_default();
         let mut found = Vec::new();
-        if let Some(ports) = ports(wanted, None) {
-            found.extend(self.ends(peers).into_iter().map(|ends| ends.with(&ports)));
+        if let Some(ports) = resolve_ports(rule_ports, None) {
+            found.extend(
+                self.resolve_peers(peers)
+                    .into_iter()
+                    .map(|peer_networks| peer_networks.with_ports(&ports)),
+            );
         }
         // A named port can resolve to a different number on each peer pod.
-        let mut named = wanted.to_vec();
-        named.retain(is_named);
+        let mut named = rule_ports.to_vec();
+        named.retain(is_named_port);
         if named.is_empty() {
             return found;
         }
         let mut by_ports: BTreeMap<Vec<AllowedPorts>, Vec<IpAddr>> = BTreeMap::new();
-        for member in self.selected(peers) {
-            if let Some(ports) = ports(&named, Some(member.pod)) {
+        for member in self.selected_members(peers) {
+            if let Some(ports) = resolve_ports(&named, Some(member.pod)) {
                 by_ports.entry(ports).or_default().extend(member.addresses);
             }
         }
-        found.extend(
-            by_ports
-                .into_iter()
-                .filter_map(|(ports, addresses)| Some(Ends::of(addresses)?.with(&ports))),
-        );
+        found.extend(by_ports.into_iter().filter_map(|(ports, addresses)| {
+            Some(PeerNetworks::from_addresses(addresses)?.with_ports(&ports))
+        }));
         found
     }
 
     /// Resolves a rule's `peers` to networks. An empty list matches any address.
-    fn ends(&self, peers: &[NetworkPolicyPeer]) -> Vec<Ends> {
+    fn resolve_peers(&self, peers: &[NetworkPolicyPeer]) -> Vec<PeerNetworks> {
         if peers.is_empty() {
-            return vec![Ends::default()];
+            return vec![PeerNetworks::default()];
         }
         let blocks = peers.iter().filter_map(|peer| {
             let block = peer.ip_block.as_ref()?;
             let network = block.cidr.parse::<IpNet>().ok()?.trunc();
             let except = block.except.iter().flatten();
-            Some(Ends {
+            Some(PeerNetworks {
                 networks: vec![network],
                 except: aggregate(except.filter_map(|it| it.parse().ok())),
             })
         });
-        let members = self.selected(peers).into_iter();
-        let selected = Ends::of(members.flat_map(|member| member.addresses.iter().copied()));
+        let members = self.selected_members(peers).into_iter();
+        let selected = PeerNetworks::from_addresses(
+            members.flat_map(|member| member.addresses.iter().copied()),
+        );
         blocks.chain(selected).collect()
     }
 
     /// Returns the member pods that any of `peers` selects, or all member pods if `peers` is empty.
-    fn selected(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
+    fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
             let metadata = &member.pod.metadata;
             selects_namespace(
-                self.own.pod,
+                self.local.pod,
                 peer,
                 metadata.namespace.as_deref(),
                 member.namespace,
-            ) && selects(peer.pod_selector.as_ref(), labels::of(metadata))
+            ) && selector_matches(peer.pod_selector.as_ref(), labels::get_all(metadata))
         };
         let members = self.members.iter();
         let selected = members
@@ -229,14 +238,14 @@ impl Scene<'_> {
 
 /// The remote addresses of a rule. An empty `networks` matches any address.
 #[derive(Clone, Debug, Default)]
-struct Ends {
+struct PeerNetworks {
     networks: Vec<IpNet>,
     except: Vec<IpNet>,
 }
 
-impl Ends {
+impl PeerNetworks {
     /// Aggregates `addresses` into networks. Returns `None` if there are no addresses.
-    fn of(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
+    fn from_addresses(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
         let networks = aggregate(addresses.into_iter().map(IpNet::from));
         (!networks.is_empty()).then_some(Self {
             networks,
@@ -244,7 +253,7 @@ impl Ends {
         })
     }
 
-    fn with(self, ports: &[AllowedPorts]) -> Allowed {
+    fn with_ports(self, ports: &[AllowedPorts]) -> Allowed {
         Allowed {
             networks: self.networks,
             except: self.except,
@@ -261,17 +270,17 @@ fn aggregate(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
 
 /// Resolves a rule's ports against `pod`. Without a pod, named ports are skipped. Returns `None` if
 /// the rule lists ports but none resolves.
-fn ports(wanted: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<Vec<AllowedPorts>> {
-    if wanted.is_empty() {
+fn resolve_ports(rule_ports: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<Vec<AllowedPorts>> {
+    if rule_ports.is_empty() {
         return Some(Vec::new());
     }
-    let found = distinct(wanted.iter().filter_map(|port| resolve(port, pod)));
+    let found = sorted_unique(rule_ports.iter().filter_map(|port| resolve_port(port, pod)));
     (!found.is_empty()).then_some(found)
 }
 
-fn resolve(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPorts> {
-    let word = port.protocol.as_deref().unwrap_or("TCP");
-    let protocol = protocol(Some(word))?;
+fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPorts> {
+    let protocol_name = port.protocol.as_deref().unwrap_or("TCP");
+    let protocol = parse_protocol(Some(protocol_name))?;
     let number = |number: i32| u16::try_from(number).ok();
     let ports = match &port.port {
         None => None,
@@ -286,7 +295,7 @@ fn resolve(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPorts> 
             let mut declared = containers.flat_map(|it| it.ports.iter().flatten());
             let port = declared.find(|port| {
                 port.name.as_ref() == Some(name)
-                    && port.protocol.as_deref().unwrap_or("TCP") == word
+                    && port.protocol.as_deref().unwrap_or("TCP") == protocol_name
             })?;
             let port = number(port.container_port)?;
             Some(Ports(port..=port))

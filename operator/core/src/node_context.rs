@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::group_member::pods::containers;
 use crate::labels;
-use crate::lists::distinct;
-use crate::services::{Place, SERVICE_NAME, port_number, resolve_port};
+use crate::lists::sorted_unique;
+use crate::services::{PodLocation, SERVICE_NAME_LABEL, port_number, resolve_port};
 
 /// Node annotations in which CNI plugins publish the node's address on the pod network. Kubelet
 /// probes come from that address.
-const PLUGIN_ADDRESSES: [&str; 7] = [
+const CNI_ADDRESS_ANNOTATIONS: [&str; 7] = [
     "network.cilium.io/ipv4-cilium-host",
     "network.cilium.io/ipv6-cilium-host",
     "projectcalico.org/IPv4IPIPTunnelAddr",
@@ -32,16 +32,16 @@ const OVN_SUBNETS: &str = "k8s.ovn.org/node-subnets";
 const FLANNEL_BACKEND: &str = "flannel.alpha.coreos.com/backend-type";
 
 /// Maximum number of next hops accepted from a pod.
-const MOST_NEXT_HOPS: usize = 8;
+const MAX_NEXT_HOPS: usize = 8;
 
 /// The Node label for the topology zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// Returns the node name, zone and node addresses for pods on `node`.
-pub fn place(node: &Node) -> Place {
-    Place {
+pub fn pod_location(node: &Node) -> PodLocation {
+    PodLocation {
         node: node.metadata.name.clone().unwrap_or_default(),
-        zone: labels::get(&node.metadata, ZONE).map(str::to_owned),
+        zone: labels::get(&node.metadata, ZONE_LABEL).map(str::to_owned),
         node_addresses: status_addresses(node),
     }
 }
@@ -49,49 +49,49 @@ pub fn place(node: &Node) -> Place {
 fn status_addresses(node: &Node) -> Vec<IpAddr> {
     let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
     let own = all.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
-    distinct(own.filter_map(|address| address.address.parse().ok()))
+    sorted_unique(own.filter_map(|address| address.address.parse().ok()))
 }
 
 /// Parses a pod's comma-separated next hops, skipping addresses that cannot belong to a node.
-pub fn next_hops(listed: &str) -> Vec<IpAddr> {
-    let of_nodes = |address: &IpAddr| {
+pub fn parse_next_hops(listed: &str) -> Vec<IpAddr> {
+    let can_be_node = |address: &IpAddr| {
         let link_local = match address {
             IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
             IpAddr::V6(address) => address.is_unicast_link_local(),
         };
         !(link_local || address.is_unspecified() || address.is_loopback() || address.is_multicast())
     };
-    let known = listed
+    let parsed = listed
         .split(',')
         .filter_map(|text| text.trim().parse().ok());
-    known.filter(of_nodes).take(MOST_NEXT_HOPS).collect()
+    parsed.filter(can_be_node).take(MAX_NEXT_HOPS).collect()
 }
 
 /// Returns the source addresses from which the kubelet of `node` may probe a pod.
 ///
 /// These are the node's own addresses, the first address of each pod CIDR (the pod bridge), the
 /// addresses in CNI annotations, and the pod's `next_hops`. A node sends to a local pod from the
-/// address that the pod uses as its next hop. Addresses for which `is_pod` returns true are
+/// address that the pod uses as its next hop. Addresses for which `is_pod_address` returns true are
 /// excluded.
 pub fn probe_sources(
     node: &Node,
     next_hops: &[IpAddr],
-    pods: &dyn Fn(IpAddr) -> bool,
+    is_pod: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let mut found = status_addresses(node);
     found.extend(first_addresses(node));
-    found.extend(ovn_management(node));
+    found.extend(ovn_management_addresses(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
     found.extend(
         annotations
-            .filter(|(name, _)| PLUGIN_ADDRESSES.contains(&name.as_str()))
+            .filter(|(name, _)| CNI_ADDRESS_ANNOTATIONS.contains(&name.as_str()))
             .filter_map(|(_, address)| address.parse::<IpAddr>().ok()),
     );
-    distinct(found.into_iter().filter(|address| !pods(*address)))
+    sorted_unique(found.into_iter().filter(|address| !is_pod(*address)))
 }
 
-/// Returns the addresses from which a node sends to the pods of any node. `is_pod` is as in
+/// Returns the addresses from which a node sends to the pods of any node. `is_pod_address` is as in
 /// [`probe_sources`].
 pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
     // Flannel assigns the network address of the node's pod CIDR to its tunnel interface.
@@ -105,7 +105,7 @@ pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr>
 /// Returns the first host address of each of the node's pod CIDRs. Depending on the CNI plugin,
 /// that address belongs to the node or to a pod.
 pub fn first_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
-    pod_networks(node).filter_map(|network| host(&network, 1))
+    pod_networks(node).filter_map(|network| nth_host(&network, 1))
 }
 
 fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
@@ -118,7 +118,7 @@ fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
 
 /// Returns the kubelet's source addresses under OVN-Kubernetes. The list is empty for other CNI
 /// plugins.
-fn ovn_management(node: &Node) -> Vec<IpAddr> {
+fn ovn_management_addresses(node: &Node) -> Vec<IpAddr> {
     let text = labels::annotation(&node.metadata, OVN_SUBNETS);
     let networks = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
     // The value is either a single CIDR or a list with one CIDR per IP family.
@@ -127,25 +127,25 @@ fn ovn_management(node: &Node) -> Vec<IpAddr> {
     let several = default.and_then(Value::as_array).into_iter().flatten();
     one.into_iter()
         .chain(several.filter_map(Value::as_str))
-        .filter_map(|network| host(&network.parse().ok()?, 2))
+        .filter_map(|network| nth_host(&network.parse().ok()?, 2))
         .collect()
 }
 
 /// Returns the host address at `offset` in `network`, where the network address has offset 0.
-fn host(network: &IpNet, number: u8) -> Option<IpAddr> {
+fn nth_host(network: &IpNet, offset: u8) -> Option<IpAddr> {
     let address = match network.network() {
-        IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(number.into())?.into()),
-        IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(number.into())?.into()),
+        IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(offset.into())?.into()),
+        IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(offset.into())?.into()),
     };
     // The broadcast address is not a host address.
-    let last = network.broadcast();
-    (network.contains(&address) && address != last).then_some(address)
+    let broadcast = network.broadcast();
+    (network.contains(&address) && address != broadcast).then_some(address)
 }
 
 /// Returns the TCP ports of the pod's HTTP, gRPC and TCP probes and lifecycle hooks. Exec handlers
 /// do not use the network.
 pub fn probe_ports(pod: &Pod) -> Vec<u16> {
-    distinct(containers(pod).flat_map(container_ports))
+    sorted_unique(containers(pod).flat_map(container_ports))
 }
 
 fn container_ports(container: &Container) -> Vec<u16> {
@@ -187,7 +187,7 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    let own = spec
+    let configured = spec
         .dns_config
         .iter()
         .filter_map(|config| config.nameservers.as_ref())
@@ -195,30 +195,30 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
         .filter_map(|address| address.parse().ok());
     // `dnsPolicy: Default` uses the node's DNS servers. The operator does not know them, but they
     // are usually not pods.
-    let of_cluster = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
-    distinct(own.chain(cluster.iter().copied().filter(|_| of_cluster)))
+    let uses_cluster_dns = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
+    sorted_unique(configured.chain(cluster.iter().copied().filter(|_| uses_cluster_dns)))
 }
 
 /// Returns every destination address and port that a pod's packets to `service` may carry. These
 /// are the cluster IPs and, for CNI plugins that translate at `connect()` time, the endpoints.
-pub fn service_ends(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
-    let mut ends = Vec::new();
+pub fn service_destinations(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
+    let mut destinations = Vec::new();
     if let Some(spec) = &service.spec {
         let ports = spec.ports.iter().flatten().map(|port| port.port);
-        ends.extend(pairs(spec.cluster_ips.iter().flatten(), ports));
+        destinations.extend(address_port_pairs(spec.cluster_ips.iter().flatten(), ports));
     }
     for slice in slices {
-        if labels::get(&slice.metadata, SERVICE_NAME) == service.metadata.name.as_deref() {
+        if labels::get(&slice.metadata, SERVICE_NAME_LABEL) == service.metadata.name.as_deref() {
             let addresses = slice.endpoints.iter().flat_map(|it| &it.addresses);
             let ports = slice.ports.iter().flatten().filter_map(|port| port.port);
-            ends.extend(pairs(addresses, ports));
+            destinations.extend(address_port_pairs(addresses, ports));
         }
     }
-    distinct(ends)
+    sorted_unique(destinations)
 }
 
 /// Returns every combination of `addresses` and `ports`.
-fn pairs<'a>(
+fn address_port_pairs<'a>(
     addresses: impl Iterator<Item = &'a String>,
     ports: impl Iterator<Item = i32>,
 ) -> Vec<(IpAddr, u16)> {

@@ -16,12 +16,12 @@ use crds::v1alpha1::{
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::expand::both_ways;
+use crate::expand::expand_rule;
 use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::group::ValidatedGroup;
 use crate::lists::join;
-pub use authorization::keep_to_namespaces;
+pub use authorization::restrict_to_namespaces;
 
 /// Default window for time-based anti-replay, in milliseconds.
 const DEFAULT_WINDOW_MS: u32 = 5_000;
@@ -44,14 +44,14 @@ pub enum BuildError {
         cause: ValueError,
     },
     #[error("`{field}` is {value}, which is out of range")]
-    Number { field: &'static str, value: i64 },
+    OutOfRange { field: &'static str, value: i64 },
     /// The multicast rekey address is not a valid IP address.
     #[error("`rekey.multicast.address` is `{0}`, which is not an IP address")]
     Address(String),
     #[error("`{0}` is required")]
     Missing(&'static str),
     #[error("the key servers would reject the policy: {}", join(.0, "; "))]
-    Refused(Vec<PolicyError>),
+    InvalidPolicy(Vec<PolicyError>),
 }
 
 /// Builds the group policy. The same resources always produce the same policy.
@@ -60,7 +60,7 @@ pub enum BuildError {
 /// Returns [`BuildError`], but only for objects that did not pass admission.
 pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let spec = &validated.group.spec;
-    let rekey = rekey(validated)?;
+    let rekey = rekey_policy(validated)?;
     let mut associations = validated
         .associations
         .iter()
@@ -71,22 +71,22 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {
-        first.rules.insert(0, exemption(*address));
+        first.rules.insert(0, rekey_exemption_rule(*address));
     }
     let policy = GroupPolicy {
-        name: name(&validated.group.metadata)?,
-        group_id: number("groupID", spec.group_id)?,
+        name: required_name(&validated.group.metadata)?,
+        group_id: convert_int("groupID", spec.group_id)?,
         direction: match spec.direction {
             ResourceDirection::Bidirectional => Direction::Both,
             ResourceDirection::ReceiveOnly => Direction::ReceiveOnly,
         },
-        sender_id_bits: number("traffic.senderIDBits", spec.traffic.sender_id_bits)?,
-        prestaged_keys: number("traffic.prestagedKeys", spec.traffic.prestaged_keys)?,
-        activation_delay_ms: milliseconds(
+        sender_id_bits: convert_int("traffic.senderIDBits", spec.traffic.sender_id_bits)?,
+        prestaged_keys: convert_int("traffic.prestagedKeys", spec.traffic.prestaged_keys)?,
+        activation_delay_ms: seconds_to_millis(
             "traffic.activationDelaySeconds",
             spec.traffic.activation_delay_seconds,
         )?,
-        deactivation_delay_ms: milliseconds(
+        deactivation_delay_ms: seconds_to_millis(
             "traffic.deactivationDelaySeconds",
             spec.traffic.deactivation_delay_seconds,
         )?,
@@ -95,21 +95,21 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         rekey,
         security_associations: associations,
     };
-    policy.validate().map_err(BuildError::Refused)?;
+    policy.validate().map_err(BuildError::InvalidPolicy)?;
     Ok(policy)
 }
 
 /// Like [`build`], but also excludes members with operator-issued certificates for other groups.
 /// Shared key servers in a cluster trust the CAs of all their groups.
-pub fn in_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
+pub fn build_for_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let mut policy = build(validated)?;
-    authorization::keep_to_own_certificates(validated.group, &mut policy.authorization);
+    authorization::restrict_to_own_certificates(validated.group, &mut policy.authorization);
     Ok(policy)
 }
 
 /// A summary of a policy for the group's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct PolicySummary {
     /// Number of permit rules, including mirror rules.
     pub permit_rules: usize,
     /// Number of IPsec SAs on each member: one per direction for each permit rule.
@@ -123,10 +123,10 @@ pub struct Summary {
 }
 
 /// Summarizes `policy` for the group's status.
-pub fn summary(policy: &GroupPolicy) -> Summary {
+pub fn summary(policy: &GroupPolicy) -> PolicySummary {
     let permits = policy.rules().filter(|rule| rule.action == Action::Permit);
     let permit_rules = permits.count();
-    Summary {
+    PolicySummary {
         permit_rules,
         security_associations: 2 * permit_rules,
         implicit_rules: policy
@@ -140,31 +140,34 @@ pub fn summary(policy: &GroupPolicy) -> Summary {
 
 /// Returns the policy's fingerprint, which is stable across machines and operator versions.
 pub fn revision(policy: &GroupPolicy) -> String {
-    fingerprint::of(policy)
+    fingerprint::hash_hex(policy)
 }
 
-fn name(object: &ObjectMeta) -> Result<String, BuildError> {
+fn required_name(object: &ObjectMeta) -> Result<String, BuildError> {
     let name = object.name.clone();
     name.ok_or(BuildError::Missing("metadata.name"))
 }
 
-pub(crate) fn number<T: TryFrom<i32>>(field: &'static str, value: i32) -> Result<T, BuildError> {
-    T::try_from(value).map_err(|_| BuildError::Number {
+pub(crate) fn convert_int<T: TryFrom<i32>>(
+    field: &'static str,
+    value: i32,
+) -> Result<T, BuildError> {
+    T::try_from(value).map_err(|_| BuildError::OutOfRange {
         field,
         value: value.into(),
     })
 }
 
-fn milliseconds(field: &'static str, seconds: i32) -> Result<u32, BuildError> {
-    number::<u32>(field, seconds)?
+fn seconds_to_millis(field: &'static str, seconds: i32) -> Result<u32, BuildError> {
+    convert_int::<u32>(field, seconds)?
         .checked_mul(1000)
-        .ok_or(BuildError::Number {
+        .ok_or(BuildError::OutOfRange {
             field,
             value: seconds.into(),
         })
 }
 
-fn exemption(address: IpAddr) -> Rule {
+fn rekey_exemption_rule(address: IpAddr) -> Rule {
     let any: IpNet = match address {
         IpAddr::V4(_) => IpNet::V4(ipnet::Ipv4Net::default()),
         IpAddr::V6(_) => IpNet::V6(ipnet::Ipv6Net::default()),
@@ -180,7 +183,7 @@ fn exemption(address: IpAddr) -> Rule {
     }
 }
 
-fn rekey(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildError> {
+fn rekey_policy(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildError> {
     let rekey = &validated.group.spec.rekey;
     let transport = match rekey.transport {
         Transport::Unicast => RekeyTransport::Unicast,
@@ -194,27 +197,27 @@ fn rekey(validated: &ValidatedGroup<'_>) -> Result<RekeyPolicy, BuildError> {
                     .address
                     .parse()
                     .map_err(|_| BuildError::Address(multicast.address.clone()))?,
-                port: number("rekey.multicast.port", multicast.port)?,
-                hop_limit: number("rekey.multicast.hopLimit", multicast.hop_limit)?,
+                port: convert_int("rekey.multicast.port", multicast.port)?,
+                hop_limit: convert_int("rekey.multicast.hopLimit", multicast.hop_limit)?,
                 interface: multicast.interface_name.clone(),
             }
         }
     };
     Ok(RekeyPolicy {
         transport,
-        kek_lifetime_seconds: number("rekey.kekLifetimeSeconds", rekey.kek_lifetime_seconds)?,
-        lead_time_seconds: number("rekey.leadTimeSeconds", rekey.lead_time_seconds)?,
-        retransmit_attempts: number("rekey.retransmit.attempts", rekey.retransmit.attempts)?,
-        retransmit_period_ms: milliseconds(
+        kek_lifetime_seconds: convert_int("rekey.kekLifetimeSeconds", rekey.kek_lifetime_seconds)?,
+        lead_time_seconds: convert_int("rekey.leadTimeSeconds", rekey.lead_time_seconds)?,
+        retransmit_attempts: convert_int("rekey.retransmit.attempts", rekey.retransmit.attempts)?,
+        retransmit_period_ms: seconds_to_millis(
             "rekey.retransmit.periodSeconds",
             rekey.retransmit.period_seconds,
         )?,
-        batch_size: number("rekey.unicast.batchSize", rekey.unicast.batch_size)?,
-        acknowledgement_timeout_ms: milliseconds(
+        batch_size: convert_int("rekey.unicast.batchSize", rekey.unicast.batch_size)?,
+        acknowledgement_timeout_ms: seconds_to_millis(
             "rekey.unicast.acknowledgementTimeoutSeconds",
             rekey.unicast.acknowledgement_timeout_seconds,
         )?,
-        eviction_threshold: number(
+        eviction_threshold: convert_int(
             "rekey.unicast.evictionThreshold",
             rekey.unicast.eviction_threshold,
         )?,
@@ -230,16 +233,16 @@ fn security_association(
     association: &SecurityAssociation,
 ) -> Result<SecurityAssociationPolicy, BuildError> {
     let (spec, traffic) = (&association.spec, &validated.group.spec.traffic);
-    let name = name(&association.metadata)?;
+    let name = required_name(&association.metadata)?;
     let mut rules = Vec::new();
     for rule in &spec.rules {
-        let wrong = |(field, cause)| BuildError::Rule {
+        let rule_error = |(field, cause)| BuildError::Rule {
             association: name.clone(),
             rule: rule.name.clone(),
             field,
             cause,
         };
-        rules.extend(both_ways(rule).map_err(wrong)?);
+        rules.extend(expand_rule(rule).map_err(rule_error)?);
     }
     let seconds = spec.lifetime_seconds.unwrap_or(traffic.lifetime_seconds);
     let kilobytes = spec
@@ -247,7 +250,7 @@ fn security_association(
         .unwrap_or(traffic.lifetime_kilobytes);
     Ok(SecurityAssociationPolicy {
         name,
-        order: number("order", spec.order)?,
+        order: convert_int("order", spec.order)?,
         encryption: match spec.transform.encryption {
             Encryption::Aes256Gcm => EspEncryption::Aes256Gcm,
             Encryption::Aes128Gcm => EspEncryption::Aes128Gcm,
@@ -257,8 +260,8 @@ fn security_association(
             Encryption::Aes256CbcSha1 => EspEncryption::Aes256CbcSha1,
             Encryption::Aes128CbcSha1 => EspEncryption::Aes128CbcSha1,
         },
-        lifetime_ms: u64::from(milliseconds("lifetimeSeconds", seconds)?),
-        lifetime_kilobytes: u64::try_from(kilobytes).map_err(|_| BuildError::Number {
+        lifetime_ms: u64::from(seconds_to_millis("lifetimeSeconds", seconds)?),
+        lifetime_kilobytes: u64::try_from(kilobytes).map_err(|_| BuildError::OutOfRange {
             field: "lifetimeKilobytes",
             value: kilobytes,
         })?,
@@ -266,7 +269,7 @@ fn security_association(
             AntiReplayMode::Disabled => AntiReplay::Disabled,
             AntiReplayMode::Counter => AntiReplay::Counter,
             AntiReplayMode::TimeBased => AntiReplay::TimeBased {
-                window_ms: window(association)?,
+                window_ms: anti_replay_window_ms(association)?,
             },
         },
         encapsulation: match spec.transform.encapsulation {
@@ -277,11 +280,11 @@ fn security_association(
     })
 }
 
-fn window(association: &SecurityAssociation) -> Result<u32, BuildError> {
+fn anti_replay_window_ms(association: &SecurityAssociation) -> Result<u32, BuildError> {
     let anti_replay = &association.spec.anti_replay;
     match (anti_replay.window_seconds, anti_replay.window_milliseconds) {
-        (Some(seconds), _) => milliseconds("antiReplay.windowSeconds", seconds),
-        (None, Some(window)) => number("antiReplay.windowMilliseconds", window),
+        (Some(seconds), _) => seconds_to_millis("antiReplay.windowSeconds", seconds),
+        (None, Some(window)) => convert_int("antiReplay.windowMilliseconds", window),
         (None, None) => Ok(DEFAULT_WINDOW_MS),
     }
 }

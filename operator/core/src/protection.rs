@@ -12,21 +12,21 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde_json::{Value, json};
 
 use crate::labels::{self, POD_SECURITY};
-use crate::network_policies::for_the_network;
+use crate::network_policies::companion_policy;
 use crate::selection;
 use crate::sharing::{self, GroupKey};
 
 /// The name of the default group, which is in the operator's namespace.
-pub const GROUP: &str = "cluster";
+pub const DEFAULT_GROUP: &str = "cluster";
 
 /// The name of the GroupMember in each protected namespace.
-pub const MEMBER: &str = "protected";
+pub const DEFAULT_MEMBER: &str = "protected";
 
 /// The label on resources created for namespace protection. `allowedNamespaces` is extended
 /// automatically only for groups with this label.
 pub const CREATED_BY: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
 
-const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
 /// The namespace and name of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,9 +39,9 @@ impl FromStr for GroupName {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parts = text
-            .split_once('/')
-            .filter(|(namespace, name)| is_name(namespace) && is_name(name));
+        let parts = text.split_once('/').filter(|(namespace, name)| {
+            has_dns_label_chars(namespace) && has_dns_label_chars(name)
+        });
         let (namespace, name) = parts.ok_or("must be NAMESPACE/NAME, for example platform/shop")?;
         Ok(Self {
             namespace: namespace.to_owned(),
@@ -57,14 +57,14 @@ impl fmt::Display for GroupName {
 }
 
 /// Returns whether `text` has only the characters of a DNS label.
-pub fn is_name(text: &str) -> bool {
+pub fn has_dns_label_chars(text: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     !text.is_empty() && text.bytes().all(is_valid)
 }
 
 /// The group and the member placement with which namespaces are protected.
 #[derive(Debug)]
-pub struct Plan {
+pub struct ProtectionPlan {
     pub group: GroupName,
     /// The group, if it exists already.
     pub existing: Option<GetVpnGroup>,
@@ -72,7 +72,7 @@ pub struct Plan {
     pub operator_namespace: String,
 }
 
-impl Plan {
+impl ProtectionPlan {
     /// Returns the reasons why a namespace with these GroupMembers cannot be protected, each with
     /// its remedy.
     pub fn check<'a>(
@@ -101,7 +101,9 @@ impl Plan {
                     "GetVpnGroup `{group}` is being deleted; wait until it is gone"
                 ));
             }
-            if self.allowed().is_none() && !sharing::allows(existing, name, labels::of(namespace)) {
+            if self.managed_namespaces().is_none()
+                && !sharing::allows(existing, name, labels::get_all(namespace))
+            {
                 problems.push(format!(
                     "GetVpnGroup `{group}` does not allow namespace `{name}`; ask its owner to add it to `spec.allowedNamespaces`"
                 ));
@@ -110,9 +112,9 @@ impl Plan {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
         }
-        let conflicts = |member: &&GroupMember| match selection::name(member) == MEMBER {
+        let conflicts = |member: &&GroupMember| match selection::name(member) == DEFAULT_MEMBER {
             true => {
-                GroupKey::of_member(member).to_string() != group.to_string()
+                GroupKey::from_member(member).to_string() != group.to_string()
                     || member.spec.placement != self.placement
             }
             false => member.spec.pod_selector.is_some(),
@@ -126,20 +128,20 @@ impl Plan {
         problems
     }
 
-    fn allowed(&self) -> Option<BTreeSet<String>> {
-        listed(self.existing.as_ref()?)
+    fn managed_namespaces(&self) -> Option<BTreeSet<String>> {
+        managed_namespace_names(self.existing.as_ref()?)
     }
 
     /// Returns the merge patch that makes the existing group allow `namespaces`, or `None` if no
     /// patch is needed.
-    pub fn allow(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
-        let (group, listed) = (self.existing.as_ref()?, self.allowed()?);
+    pub fn allow_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
+        let (group, listed) = (self.existing.as_ref()?, self.managed_namespaces()?);
         let names = &listed | namespaces;
         let allowed = match group.spec.allowed_namespaces {
             None => self.allowed_namespaces(&names),
             Some(_) => json!({ "names": names }),
         };
-        (names != listed).then(|| patch(group, &allowed))
+        (names != listed).then(|| allowed_namespaces_patch(group, &allowed))
     }
 
     fn allowed_namespaces(&self, names: &BTreeSet<String>) -> Value {
@@ -179,7 +181,7 @@ impl Plan {
             "placement": self.placement,
             "networkPolicies": "Enforce",
         });
-        resource("GroupMember", namespace, MEMBER, &spec)
+        resource("GroupMember", namespace, DEFAULT_MEMBER, &spec)
     }
 }
 
@@ -195,32 +197,33 @@ pub fn default_placement(has_agents: bool) -> MemberPlacement {
 /// Returns an error message if there is no default StorageClass for the volumes of a new group's
 /// key servers.
 pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
-    let is_default =
-        |it: &StorageClass| labels::annotation(&it.metadata, DEFAULT_CLASS) == Some("true");
+    let is_default = |it: &StorageClass| {
+        labels::annotation(&it.metadata, DEFAULT_STORAGE_CLASS_ANNOTATION) == Some("true")
+    };
     (!classes.iter().any(is_default)).then(|| {
-        format!("the key servers need volumes, and there is no default StorageClass; annotate one with `{DEFAULT_CLASS}=true`")
+        format!("the key servers need volumes, and there is no default StorageClass; annotate one with `{DEFAULT_STORAGE_CLASS_ANNOTATION}=true`")
     })
 }
 
 /// Returns whether the object has the label [`CREATED_BY`].
-pub fn is_ours(object: &ObjectMeta) -> bool {
+pub fn is_created_by_protect(object: &ObjectMeta) -> bool {
     let (label, value) = CREATED_BY;
     labels::get(object, label) == Some(value)
 }
 
 /// Returns the group's `allowedNamespaces.names`, or `None` if namespace protection may not edit
 /// that list.
-pub fn listed(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
+pub fn managed_namespace_names(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
     let allowed = group.spec.allowed_namespaces.as_ref();
     let takes_names = allowed.is_none_or(|it| it.selector.is_some() || it.names.is_some());
     let names = allowed.into_iter().flat_map(|it| &it.names).flatten();
-    (takes_names && is_ours(&group.metadata)).then(|| names.cloned().collect())
+    (takes_names && is_created_by_protect(&group.metadata)).then(|| names.cloned().collect())
 }
 
 /// Returns the merge patch that removes `namespace` from the group's [`managed_namespace_names`],
 /// or `None` if it is not listed.
-pub fn disallow(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
-    let mut names = listed(group)?;
+pub fn disallow_patch(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
+    let mut names = managed_namespace_names(group)?;
     names.take(namespace)?;
     let has_selector = group.spec.allowed_namespaces.as_ref()?.selector.is_some();
     let allowed = match names.is_empty() {
@@ -228,12 +231,12 @@ pub fn disallow(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
         true if has_selector => json!({ "names": null }),
         true => Value::Null,
     };
-    Some(patch(group, &allowed))
+    Some(allowed_namespaces_patch(group, &allowed))
 }
 
 /// Builds a merge patch for `allowedNamespaces`. The patch replaces the whole list, so it includes
 /// `resourceVersion` to fail on a concurrent change.
-fn patch(group: &GetVpnGroup, allowed: &Value) -> Value {
+fn allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     json!({
         "metadata": { "resourceVersion": group.metadata.resource_version },
         "spec": { "allowedNamespaces": allowed },
@@ -243,9 +246,9 @@ fn patch(group: &GetVpnGroup, allowed: &Value) -> Value {
 /// Returns the NetworkPolicy that lets encrypted packets pass `policy`. An owner reference gets it
 /// deleted together with `policy`.
 pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
-    let mut transport = for_the_network(policy)?;
-    let own = transport.metadata.labels.insert(labels::of_operator());
-    own.extend(labels::from_pairs(&[CREATED_BY]));
+    let mut transport = companion_policy(policy)?;
+    let transport_labels = transport.metadata.labels.insert(labels::for_operator());
+    transport_labels.extend(labels::from_pairs(&[CREATED_BY]));
     transport.metadata.owner_references = Some(vec![OwnerReference {
         api_version: "networking.k8s.io/v1".to_owned(),
         kind: "NetworkPolicy".to_owned(),

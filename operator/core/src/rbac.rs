@@ -34,7 +34,7 @@ pub struct Rule {
 }
 
 /// Name of the GroupMember CRD.
-pub const MEMBER_DEFINITION: &str = "groupmembers.getvpn.dev";
+pub const GROUP_MEMBER_CRD: &str = "groupmembers.getvpn.dev";
 
 /// Name of the operator's leader election Lease.
 pub const LEASE: &str = "getvpn-operator";
@@ -263,7 +263,7 @@ pub const RULES: &[Rule] = &[
         scope: Scope::Cluster,
         group: "apiextensions.k8s.io",
         resources: &["customresourcedefinitions"],
-        names: &[MEMBER_DEFINITION],
+        names: &[GROUP_MEMBER_CRD],
         verbs: &["get"],
         reason: "delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s)",
     },
@@ -304,7 +304,7 @@ pub const RULES: &[Rule] = &[
 
 /// Returns the rules of `scope` in the form used by a Role or ClusterRole.
 pub fn policy_rules(scope: Scope) -> Vec<PolicyRule> {
-    let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    let owned = |items: &[&str]| items.iter().map(|item| (*item).to_owned()).collect();
     RULES
         .iter()
         .filter(|rule| rule.scope == scope)
@@ -325,8 +325,8 @@ mod tests {
     #[test]
     fn no_rule_has_a_wildcard_lists_secrets_or_escalates() {
         for rule in RULES {
-            for word in rule.resources.iter().chain(rule.verbs).chain([&rule.group]) {
-                assert!(!word.contains('*'), "{rule:?}");
+            for item in rule.resources.iter().chain(rule.verbs).chain([&rule.group]) {
+                assert!(!item.contains('*'), "{rule:?}");
             }
             let forbidden = ["escalate", "bind", "impersonate", "deletecollection"];
             assert!(
@@ -344,14 +344,14 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_read_also_when_only_some_namespaces_are_looked_after() {
+    fn can_read_nodes_when_watching_only_some_namespaces() {
         let rules = policy_rules(Scope::Cluster);
         let mut resources = rules.iter().filter_map(|rule| rule.resources.as_ref());
         assert!(resources.any(|names| names.iter().any(|name| name == "nodes")));
     }
 
     #[test]
-    fn roles_hold_every_rule_once() {
+    fn roles_contain_every_rule_once() {
         let scopes = [
             Scope::Watched,
             Scope::Own,

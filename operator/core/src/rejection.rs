@@ -65,13 +65,13 @@ pub struct Rejection {
 
 impl Rejection {
     /// Formats the rejection as `field: message`, without the object's kind and name.
-    pub fn fault(&self) -> String {
+    pub fn field_message(&self) -> String {
         format!("{}: {}", self.field, self.message)
     }
 
     /// Returns whether the object references a missing or unusable group, which only a user can
     /// fix.
-    pub(crate) fn is_of_reference(&self) -> bool {
+    pub(crate) fn is_invalid_reference(&self) -> bool {
         matches!(
             self.reason,
             Reason::GroupNotFound | Reason::InvalidReference
@@ -80,12 +80,12 @@ impl Rejection {
 }
 
 /// A custom resource that validation can reject.
-pub(crate) trait Refuse {
+pub(crate) trait Reject {
     /// Returns the resource's kind and metadata.
-    fn identity(&self) -> (&'static str, &ObjectMeta);
+    fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta);
 
-    fn refuse(&self, field: &str, reason: Reason, message: impl Into<String>) -> Rejection {
-        let (kind, metadata) = self.identity();
+    fn reject(&self, field: &str, reason: Reason, message: impl Into<String>) -> Rejection {
+        let (kind, metadata) = self.kind_and_metadata();
         Rejection {
             kind,
             name: metadata.name.clone().unwrap_or_default(),
@@ -96,20 +96,20 @@ pub(crate) trait Refuse {
     }
 }
 
-impl Refuse for GetVpnGroup {
-    fn identity(&self) -> (&'static str, &ObjectMeta) {
+impl Reject for GetVpnGroup {
+    fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("GetVpnGroup", &self.metadata)
     }
 }
 
-impl Refuse for SecurityAssociation {
-    fn identity(&self) -> (&'static str, &ObjectMeta) {
+impl Reject for SecurityAssociation {
+    fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("SecurityAssociation", &self.metadata)
     }
 }
 
-impl Refuse for GroupMember {
-    fn identity(&self) -> (&'static str, &ObjectMeta) {
+impl Reject for GroupMember {
+    fn kind_and_metadata(&self) -> (&'static str, &ObjectMeta) {
         ("GroupMember", &self.metadata)
     }
 }

@@ -6,7 +6,7 @@ use crds::v1alpha1::{GroupMember, MemberSelector};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::conditions::holds;
+use crate::conditions::is_condition_true;
 use crate::{labels, sharing};
 
 /// Condition type that marks the GroupMember of a gateway or VM. Once set, it stays until the
@@ -16,7 +16,8 @@ pub const GATEWAY: &str = "Gateway";
 /// Returns whether `member` represents a gateway or VM.
 pub fn is_gateway(member: &GroupMember) -> bool {
     let status = member.status.as_ref();
-    member.spec.pod_selector.is_none() && status.is_some_and(|it| holds(&it.conditions, GATEWAY))
+    member.spec.pod_selector.is_none()
+        && status.is_some_and(|it| is_condition_true(&it.conditions, GATEWAY))
 }
 
 /// The labels and annotations by which a pod is selected.
@@ -27,15 +28,15 @@ pub struct PodLabels<'a> {
 }
 
 impl<'a> PodLabels<'a> {
-    pub fn of(pod: &'a ObjectMeta) -> Self {
+    pub fn from_metadata(pod: &'a ObjectMeta) -> Self {
         Self {
-            labels: labels::of(pod),
-            annotations: pod.annotations.as_ref().unwrap_or(&labels::NONE),
+            labels: labels::get_all(pod),
+            annotations: pod.annotations.as_ref().unwrap_or(&labels::EMPTY),
         }
     }
 
     /// Returns the GroupMember names in the pod's annotation, in order and without duplicates.
-    pub fn named(&self) -> Vec<&str> {
+    pub fn annotated_members(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         let text = self.annotations.get(labels::GROUP_MEMBERS);
         for name in text.map(String::as_str).unwrap_or_default().split(',') {
@@ -49,31 +50,32 @@ impl<'a> PodLabels<'a> {
 }
 
 /// Returns whether the pod has the membership label of the GroupMember `member`.
-pub fn belongs(pod: &Pod, member: &str) -> bool {
-    labels::get(&pod.metadata, &labels::membership(member)).is_some()
+pub fn has_membership_label(pod: &Pod, member: &str) -> bool {
+    labels::get(&pod.metadata, &labels::membership_key(member)).is_some()
 }
 
 /// Returns whether a pod is eligible for injection: it has not opted out and is not a key server.
-pub fn takes_part(pod: PodLabels<'_>) -> bool {
-    let is = |label: &str, value: &str| pod.labels.get(label).map(String::as_str) == Some(value);
-    !is(labels::INJECT, labels::DISABLED) && !is(labels::ROLE, labels::KEY_SERVER)
+pub fn is_injectable(pod: PodLabels<'_>) -> bool {
+    let has_label =
+        |label: &str, value: &str| pod.labels.get(label).map(String::as_str) == Some(value);
+    !has_label(labels::INJECT, labels::DISABLED) && !has_label(labels::ROLE, labels::KEY_SERVER)
 }
 
 /// An index of a namespace's GroupMembers that finds the matches for a pod without a full scan.
 #[derive(Clone, Debug, Default)]
-pub struct Selectors<'a> {
+pub struct SelectorIndex<'a> {
     by_name: BTreeMap<&'a str, &'a GroupMember>,
     /// GroupMembers with a non-empty selector, indexed by one of the selector's labels.
     by_label: HashMap<(&'a str, &'a str), Vec<&'a GroupMember>>,
     /// GroupMembers with an empty selector, which matches all pods.
-    of_all_pods: Vec<&'a GroupMember>,
+    match_all: Vec<&'a GroupMember>,
 }
 
-impl<'a> Selectors<'a> {
+impl<'a> SelectorIndex<'a> {
     /// Indexes the GroupMembers of one namespace.
     pub fn new(members: impl IntoIterator<Item = &'a GroupMember>) -> Self {
         let members: Vec<&GroupMember> = members.into_iter().collect();
-        let mut arranged = Self::default();
+        let mut index = Self::default();
         let labels = |member: &&'a GroupMember| match &member.spec.pod_selector {
             Some(selector) => selector.match_labels.iter(),
             None => Default::default(),
@@ -84,22 +86,22 @@ impl<'a> Selectors<'a> {
         }
         for member in members {
             let name = member.metadata.name.as_deref().unwrap_or_default();
-            arranged.by_name.insert(name, member);
+            index.by_name.insert(name, member);
             // Index each GroupMember by its rarest label, because many selectors share an
             // application-wide label.
-            let all = labels(&member).map(|(label, value)| (label.as_str(), value.as_str()));
-            match all.min_by_key(|label| count.get(label)) {
-                Some(label) => arranged.by_label.entry(label).or_default().push(member),
+            let pairs = labels(&member).map(|(label, value)| (label.as_str(), value.as_str()));
+            match pairs.min_by_key(|label| count.get(label)) {
+                Some(label) => index.by_label.entry(label).or_default().push(member),
                 // As usual in Kubernetes, an empty selector matches all pods and an absent selector
                 // matches none.
-                None if member.spec.pod_selector.is_some() => arranged.of_all_pods.push(member),
+                None if member.spec.pod_selector.is_some() => index.match_all.push(member),
                 None => {}
             }
         }
-        arranged
+        index
     }
 
-    pub fn named(&self, name: &str) -> Option<&'a GroupMember> {
+    pub fn get(&self, name: &str) -> Option<&'a GroupMember> {
         self.by_name.get(name).copied()
     }
 
@@ -109,17 +111,17 @@ impl<'a> Selectors<'a> {
     /// # Errors
     /// Returns a message for the user if the annotation references a missing GroupMember or that of
     /// a gateway or VM.
-    pub fn of_pod(&self, pod: PodLabels<'_>) -> Result<Vec<&'a GroupMember>, String> {
-        if !takes_part(pod) {
+    pub fn members_for_pod(&self, pod: PodLabels<'_>) -> Result<Vec<&'a GroupMember>, String> {
+        if !is_injectable(pod) {
             return Ok(Vec::new());
         }
-        let mut chosen = Vec::new();
-        for name in pod.named() {
-            let Some(member) = self.named(name) else {
+        let mut matched = Vec::new();
+        for name in pod.annotated_members() {
+            let Some(member) = self.get(name) else {
                 return Err(format!(
                     "the annotation `{}` names GroupMember `{}`, which is not in this namespace; create it first, or correct the name",
                     labels::GROUP_MEMBERS,
-                    shown(name)
+                    sanitize_name(name)
                 ));
             };
             if is_gateway(member) {
@@ -128,24 +130,24 @@ impl<'a> Selectors<'a> {
                     labels::GROUP_MEMBERS,
                 ));
             }
-            chosen.push(member);
+            matched.push(member);
         }
         let candidates = self.candidates(pod).into_iter();
-        chosen.extend(candidates.filter(|member| fits(pod, member)));
-        chosen.sort_by_key(|member| member.metadata.name.as_deref());
-        chosen.dedup_by_key(|member| member.metadata.name.as_deref());
-        Ok(chosen)
+        matched.extend(candidates.filter(|member| is_selected_by(pod, member)));
+        matched.sort_by_key(|member| member.metadata.name.as_deref());
+        matched.dedup_by_key(|member| member.metadata.name.as_deref());
+        Ok(matched)
     }
 
     /// Returns the GroupMembers whose selector might match `pod` according to the index.
     fn candidates(&self, pod: PodLabels<'_>) -> Vec<&'a GroupMember> {
         let labels = pod.labels.iter();
-        let asked = labels.filter_map(|(label, value)| {
+        let indexed = labels.filter_map(|(label, value)| {
             let members: Option<&Vec<&'a GroupMember>> =
                 self.by_label.get(&(label.as_str(), value.as_str()));
             members
         });
-        asked.flatten().chain(&self.of_all_pods).copied().collect()
+        indexed.flatten().chain(&self.match_all).copied().collect()
     }
 }
 
@@ -155,11 +157,11 @@ pub fn pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,
 ) -> BTreeMap<String, Vec<MemberSelector>> {
-    const MOST: usize = 5_000;
-    let of_group = members
+    const MAX_SELECTORS: usize = 5_000;
+    let group_members = members
         .into_iter()
-        .filter(|member| sharing::names_local_group(member, group));
-    let selectors = Selectors::new(of_group.take(MOST));
+        .filter(|member| sharing::references_local_group(member, group));
+    let selectors = SelectorIndex::new(group_members.take(MAX_SELECTORS));
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();
         MemberSelector {
@@ -167,26 +169,26 @@ pub fn pod_selectors<'a>(
             match_labels: selector.unwrap_or_default().match_labels,
         }
     };
-    let of_all = Some(&selectors.of_all_pods).filter(|all| !all.is_empty());
+    let match_all = Some(&selectors.match_all).filter(|entries| !entries.is_empty());
     let by_label = selectors.by_label.iter();
-    let by_label = by_label.map(|((label, value), all)| (format!("{label}={value}"), all));
+    let by_label = by_label.map(|((label, value), entries)| (format!("{label}={value}"), entries));
     by_label
-        .chain(of_all.map(|all| (String::new(), all)))
-        .map(|(label, all)| (label, all.iter().map(selector).collect()))
+        .chain(match_all.map(|entries| (String::new(), entries)))
+        .map(|(label, entries)| (label, entries.iter().map(selector).collect()))
         .collect()
 }
 
 /// Returns whether the GroupMember's selector matches the pod.
-fn fits(pod: PodLabels<'_>, member: &GroupMember) -> bool {
+fn is_selected_by(pod: PodLabels<'_>, member: &GroupMember) -> bool {
     let selector = member.spec.pod_selector.as_ref();
-    selector.is_some_and(|selector| labels::fit(pod.labels, &selector.match_labels))
+    selector.is_some_and(|selector| labels::contains_all(pod.labels, &selector.match_labels))
 }
 
 /// Returns a user-supplied name for use in a message, or `?` if it is not a valid name. Messages
 /// become Events that other users read.
-pub(super) fn shown(name: &str) -> &str {
-    let plain = |octet: u8| octet.is_ascii_alphanumeric() || b"-._".contains(&octet);
-    if name.len() <= 253 && name.bytes().all(plain) {
+pub(super) fn sanitize_name(name: &str) -> &str {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if name.len() <= 253 && name.bytes().all(is_allowed) {
         name
     } else {
         "?"
@@ -204,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_is_compared_with_no_more_group_members_among_a_thousand_than_alone() {
+    fn candidate_count_does_not_grow_with_group_members() {
         let member = |number: usize| -> GroupMember {
             let labels = json!({ "app": format!("a-{number}"), "part-of": "shop" });
             let spec =
@@ -223,9 +225,9 @@ mod tests {
         };
         for count in [1, 10, 1_000] {
             let members: Vec<GroupMember> = (0..count).map(member).collect();
-            let selectors = Selectors::new(&members);
+            let selectors = SelectorIndex::new(&members);
             assert_eq!(selectors.candidates(pod).len(), 1, "{count}");
-            assert_eq!(selectors.of_pod(pod), Ok(vec![&members[0]]));
+            assert_eq!(selectors.members_for_pod(pod), Ok(vec![&members[0]]));
         }
     }
 }

@@ -21,14 +21,14 @@ use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::labels;
-use crate::lists::distinct;
+use crate::lists::sorted_unique;
 
 pub use node_ports::node_port_flows;
 pub use ports::{FeedService, feed_services};
-pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
+pub use rules::{ALL_NETWORKS, node_translated_addresses, rule_networks};
 
 /// The label that links an EndpointSlice to its Service.
-pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
+pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// A pod that is a member of a group.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct MemberPod<'a> {
 
 /// The node and zone in which a pod runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct PodLocation {
     /// Name of the pod's node.
     pub node: String,
     /// The node's zone, if it has one.
@@ -50,19 +50,19 @@ pub struct Place {
 
 /// A Service that members may have to translate, independent of any member's location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct ServiceCandidate {
     name: String,
     /// Whether member pods are, or may become, endpoints of the Service.
-    leads_to_members: bool,
+    targets_members: bool,
     addresses: Vec<IpAddr>,
     /// The subset of `addresses` that comes from `spec.externalIPs`.
     external_addresses: Vec<IpAddr>,
     affinity_seconds: Option<u32>,
-    only_this_node: bool,
+    is_node_local: bool,
     ports: Vec<CandidatePort>,
 }
 
-impl Candidate {
+impl ServiceCandidate {
     /// Returns a copy without `externalIPs`, for pods in other namespaces. A Service's author can
     /// list any address there and must not be able to redirect other namespaces' traffic.
     pub fn for_other_namespaces(&self) -> Self {
@@ -79,7 +79,7 @@ struct CandidatePort {
     port: u16,
     node_port: Option<u16>,
     /// The endpoints that serve this port. The `frontends` set is always empty.
-    served_by: feed::Port,
+    backends: feed::Port,
 }
 
 /// Returns the Services in one namespace that members translate. A Service qualifies if:
@@ -98,26 +98,26 @@ pub fn candidates(
     pods: &[MemberPod<'_>],
     members: &[&GroupMember],
     networks: &[IpNet],
-) -> Vec<Candidate> {
-    let of_members: BTreeSet<IpAddr> = pods
+) -> Vec<ServiceCandidate> {
+    let member_addresses: BTreeSet<IpAddr> = pods
         .iter()
         .flat_map(|pod| pod.addresses.iter().copied())
         .collect();
-    let by_service = by_service(slices);
-    let mut found: Vec<Candidate> = services
+    let by_service = group_slices_by_service(slices);
+    let mut found: Vec<ServiceCandidate> = services
         .iter()
         .filter_map(|service| {
             let name = service.metadata.name.as_deref()?;
             let slices = by_service.get(name).map(Vec::as_slice).unwrap_or_default();
             let endpoints = endpoint_addresses(slices);
-            let leads_to_members = endpoints.iter().any(|one| of_members.contains(one))
-                || may_lead(service, pods, members);
-            let concerned = || {
-                !is_of_key_servers(service)
-                    && rules::concern(networks, &addresses(service), &endpoints)
+            let targets_members = endpoints.iter().any(|one| member_addresses.contains(one))
+                || may_target_members(service, pods, members);
+            let covered_by_rules = || {
+                !is_key_server_service(service)
+                    && rules::covers_service(networks, &addresses(service), &endpoints)
             };
-            (leads_to_members || concerned())
-                .then(|| candidate(service, slices, leads_to_members))
+            (targets_members || covered_by_rules())
+                .then(|| candidate(service, slices, targets_members))
                 .flatten()
         })
         .collect();
@@ -125,10 +125,12 @@ pub fn candidates(
     found
 }
 
-fn by_service<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<&'a str, Vec<&'a EndpointSlice>> {
+fn group_slices_by_service<'a>(
+    slices: &[&'a EndpointSlice],
+) -> BTreeMap<&'a str, Vec<&'a EndpointSlice>> {
     let mut by_service: BTreeMap<&str, Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in slices {
-        if let Some(name) = labels::get(&slice.metadata, SERVICE_NAME) {
+        if let Some(name) = labels::get(&slice.metadata, SERVICE_NAME_LABEL) {
             by_service.entry(name).or_default().push(slice);
         }
     }
@@ -146,27 +148,28 @@ fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
 
 /// Returns whether the operator created the Service for key servers. Traffic to key servers
 /// bypasses all rules.
-fn is_of_key_servers(service: &Service) -> bool {
-    labels::fit(labels::of(&service.metadata), &labels::of_operator())
+fn is_key_server_service(service: &Service) -> bool {
+    labels::contains_all(labels::get_all(&service.metadata), &labels::for_operator())
 }
 
-fn may_lead(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
+fn may_target_members(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
     let selector = service.spec.as_ref().and_then(|it| it.selector.as_ref());
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return false;
     };
-    pods.iter().any(|pod| labels::fit(pod.labels, selector))
+    pods.iter()
+        .any(|pod| labels::contains_all(pod.labels, selector))
         || members.iter().any(|member| {
             let pods = member.spec.pod_selector.as_ref();
-            pods.is_some_and(|pods| labels::fit(selector, &pods.match_labels))
+            pods.is_some_and(|pods| labels::contains_all(selector, &pods.match_labels))
         })
 }
 
 fn candidate(
     service: &Service,
     slices: &[&EndpointSlice],
-    leads_to_members: bool,
-) -> Option<Candidate> {
+    targets_members: bool,
+) -> Option<ServiceCandidate> {
     let spec = service.spec.as_ref()?;
     let addresses = addresses(service);
     if addresses.is_empty() {
@@ -188,19 +191,19 @@ fn candidate(
         .filter_map(|port| candidate_port(port, slices))
         .collect();
     ports.sort_by_key(|port| (port.protocol, port.port));
-    Some(Candidate {
+    Some(ServiceCandidate {
         name: format!(
             "{}/{}",
             service.metadata.namespace.as_deref().unwrap_or_default(),
             service.metadata.name.as_deref()?
         ),
-        leads_to_members,
+        targets_members,
         addresses,
         external_addresses: (spec.external_ips.iter().flatten())
             .filter_map(|address| address.parse().ok())
             .collect(),
         affinity_seconds,
-        only_this_node: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         ports,
     })
 }
@@ -223,7 +226,7 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
     let others = external
         .chain(balancer)
         .filter_map(|address| address.parse().ok());
-    distinct(cluster_addresses(service).into_iter().chain(others))
+    sorted_unique(cluster_addresses(service).into_iter().chain(others))
 }
 
 /// Returns the cluster IPs of a Service.
@@ -239,19 +242,20 @@ pub fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
 }
 
 fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
-    let protocol = protocol(port.protocol.as_deref())?;
+    let protocol = parse_protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
     let mut endpoints: Vec<feed::Endpoint> = Vec::new();
     for slice in slices {
         let target = slice.ports.iter().flatten().find(|target| {
             target.name.as_deref().unwrap_or_default() == name
-                && self::protocol(target.protocol.as_deref()) == Some(protocol)
+                && self::parse_protocol(target.protocol.as_deref()) == Some(protocol)
         });
         let Some(target) = target.and_then(|target| port_number(target.port?)) else {
             continue;
         };
-        let here = slice.endpoints.iter();
-        endpoints.extend(here.flat_map(|endpoint| candidate_endpoints(endpoint, target)));
+        let slice_endpoints = slice.endpoints.iter();
+        endpoints
+            .extend(slice_endpoints.flat_map(|endpoint| candidate_endpoints(endpoint, target)));
     }
     // An endpoint can briefly appear in two slices. Keep one entry, which is ready if either slice
     // reports it as ready.
@@ -261,7 +265,7 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
         protocol,
         port: port_number(port.port)?,
         node_port: port.node_port.and_then(port_number),
-        served_by: feed::Port {
+        backends: feed::Port {
             frontends: BTreeSet::new(),
             endpoints: endpoints.into_iter().collect(),
         },
@@ -302,7 +306,7 @@ fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoin
         .collect()
 }
 
-pub(crate) fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
+pub(crate) fn parse_protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     match name {
         None | Some("TCP") => Some(ServiceProtocol::Tcp),
         Some("UDP") => Some(ServiceProtocol::Udp),
@@ -318,11 +322,17 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
 
 /// Returns the Services that a pod at `location` translates. A Service with an address in
 /// `node_translated` is omitted unless it targets members.
-pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr]) -> Services {
-    let is_left = |address: &IpAddr| left_to_node.contains(address);
+pub fn for_location(
+    candidates: &[ServiceCandidate],
+    location: &PodLocation,
+    node_translated: &[IpAddr],
+) -> Services {
+    let is_node_translated = |address: &IpAddr| node_translated.contains(address);
     let services: Vec<Translated> = candidates
         .iter()
-        .filter(|candidate| candidate.leads_to_members || !candidate.addresses.iter().any(is_left))
+        .filter(|candidate| {
+            candidate.targets_members || !candidate.addresses.iter().any(is_node_translated)
+        })
         .map(|candidate| Translated {
             name: candidate.name.clone(),
             addresses: candidate.addresses.clone(),
@@ -334,7 +344,7 @@ pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr
                     protocol: port.protocol,
                     port: port.port,
                     node_port: port.node_port,
-                    endpoints: near(candidate, port, place),
+                    endpoints: select_endpoints(candidate, port, location),
                 })
                 .collect(),
         })
@@ -344,7 +354,7 @@ pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr
         .any(|service| service.ports.iter().any(|port| port.node_port.is_some()));
     Services {
         node_addresses: if any_node_port {
-            place.node_addresses.clone()
+            location.node_addresses.clone()
         } else {
             Vec::new()
         },
@@ -353,25 +363,30 @@ pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr
 }
 
 /// Returns the endpoints that kube-proxy would use at `location`.
-fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpoint> {
-    let (local, zone) = (candidate.only_this_node, place.zone.as_deref());
-    let near = port
-        .served_by
-        .endpoints_for(local, &place.node, zone)
+fn select_endpoints(
+    candidate: &ServiceCandidate,
+    port: &CandidatePort,
+    location: &PodLocation,
+) -> Vec<Endpoint> {
+    let (local, zone) = (candidate.is_node_local, location.zone.as_deref());
+    let selected = port
+        .backends
+        .endpoints_for(local, &location.node, zone)
         .into_iter();
-    near.map(|endpoint| Endpoint {
-        address: endpoint.address.ip(),
-        port: endpoint.address.port(),
-        state: endpoint.state,
-    })
-    .collect()
+    selected
+        .map(|endpoint| Endpoint {
+            address: endpoint.address.ip(),
+            port: endpoint.address.port(),
+            state: endpoint.state,
+        })
+        .collect()
 }
 
 /// Resolves a numeric or named port. Names are looked up in `container_ports`.
-pub(crate) fn resolve_port(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
+pub(crate) fn resolve_port(port: &IntOrString, container_ports: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),
-        IntOrString::String(name) => named
+        IntOrString::String(name) => container_ports
             .iter()
             .find(|port| port.name.as_ref() == Some(name))
             .and_then(|port| port_number(port.container_port))

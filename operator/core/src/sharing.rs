@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::core::SelectorExt;
 
 use crate::labels::Labels;
-use crate::rejection::{Reason, Refuse as _, Rejection};
+use crate::rejection::{Reason, Reject as _, Rejection};
 
 /// The namespace and name of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +24,7 @@ pub struct GroupKey<'a> {
 }
 
 impl<'a> GroupKey<'a> {
-    pub fn of(group: &'a GetVpnGroup) -> Self {
+    pub fn from_group(group: &'a GetVpnGroup) -> Self {
         Self {
             namespace: namespace(&group.metadata),
             name: group.metadata.name.as_deref().unwrap_or_default(),
@@ -32,7 +32,7 @@ impl<'a> GroupKey<'a> {
     }
 
     /// Returns the key of the group that `member` references.
-    pub fn of_member(member: &'a GroupMember) -> Self {
+    pub fn from_member(member: &'a GroupMember) -> Self {
         let reference = &member.spec.group_ref;
         let named = reference.namespace.as_deref();
         Self {
@@ -42,7 +42,7 @@ impl<'a> GroupKey<'a> {
     }
 
     /// Returns the key of the group that `association` references.
-    pub fn of_association(association: &'a SecurityAssociation) -> Self {
+    pub fn from_association(association: &'a SecurityAssociation) -> Self {
         Self {
             namespace: namespace(&association.metadata),
             name: &association.spec.group_ref.name,
@@ -72,13 +72,13 @@ pub(crate) fn namespace(metadata: &ObjectMeta) -> &str {
 }
 
 /// Returns whether `member` references a group in another namespace.
-pub fn is_foreign(member: &GroupMember) -> bool {
-    GroupKey::of_member(member).namespace != namespace(&member.metadata)
+pub fn is_cross_namespace(member: &GroupMember) -> bool {
+    GroupKey::from_member(member).namespace != namespace(&member.metadata)
 }
 
 /// Returns whether `member` references the group `name` in its own namespace.
-pub fn names_local_group(member: &GroupMember, name: &str) -> bool {
-    member.spec.group_ref.name == name && !is_foreign(member)
+pub fn references_local_group(member: &GroupMember, name: &str) -> bool {
+    member.spec.group_ref.name == name && !is_cross_namespace(member)
 }
 
 /// Returns whether the group is or was shared with other namespaces. Their certificates stay valid
@@ -97,7 +97,7 @@ pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
         && source.is_none_or(|source| source.issuer == CertificateIssuer::Internal)
 }
 
-fn allowed(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
+fn effective_allowed_namespaces(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
     let allowed = group.spec.allowed_namespaces.as_ref();
     allowed.filter(|it| it.from != NamespacesFrom::Same && has_internal_certificates(group))
 }
@@ -120,8 +120,8 @@ fn allows_if(
     namespace: &str,
     selects: impl Fn(&LabelSelector) -> bool,
 ) -> bool {
-    GroupKey::of(group).namespace == namespace
-        || allowed(group).is_some_and(|allowed| {
+    GroupKey::from_group(group).namespace == namespace
+        || effective_allowed_namespaces(group).is_some_and(|allowed| {
             allowed.from == NamespacesFrom::All
                 || allowed.names.iter().flatten().any(|it| it == namespace)
                 || allowed.selector.as_ref().is_some_and(&selects)
@@ -134,7 +134,7 @@ pub fn admitted_namespaces<'a>(
     group: &GetVpnGroup,
     known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
 ) -> Option<BTreeSet<String>> {
-    let allowed = allowed(group);
+    let allowed = effective_allowed_namespaces(group);
     let allows_all = allowed.is_some_and(|allowed| allowed.from == NamespacesFrom::All);
     if allows_all || !was_shared(group) || !has_internal_certificates(group) {
         return None;
@@ -144,35 +144,36 @@ pub fn admitted_namespaces<'a>(
         .into_iter()
         .filter(|(name, labels)| allows(group, name, labels))
         .map(|(name, _)| name.to_owned());
-    let own = GroupKey::of(group).namespace.to_owned();
+    let own = GroupKey::from_group(group).namespace.to_owned();
     Some(named.cloned().chain(selected).chain([own]).collect())
 }
 
 /// Returns whether pods of `namespace` may join only through node agents.
 pub fn requires_node(group: &GetVpnGroup, namespace: &str) -> bool {
-    GroupKey::of(group).namespace != namespace
-        && allowed(group).is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
+    GroupKey::from_group(group).namespace != namespace
+        && effective_allowed_namespaces(group)
+            .is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
 }
 
 /// Checks a GroupMember that references a group in another namespace. `group` is `None` if the
 /// group is missing or does not allow the namespace. Both cases return the same error, so that a
 /// namespace cannot discover which groups exist.
-pub(crate) fn check<'a>(
+pub(crate) fn check_cross_namespace_ref<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,
 ) -> Result<&'a GetVpnGroup, Rejection> {
-    let (key, own) = (GroupKey::of_member(member), namespace(&member.metadata));
+    let (key, own) = (GroupKey::from_member(member), namespace(&member.metadata));
     let Some(group) = group else {
         let message = format!(
             "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"
         );
-        return Err(member.refuse("spec.groupRef.namespace", Reason::NotAllowed, message));
+        return Err(member.reject("spec.groupRef.namespace", Reason::NotAllowed, message));
     };
     if requires_node(group, own) && member.spec.placement != MemberPlacement::Node {
         let message = format!(
             "GetVpnGroup `{key}` allows other namespaces only through node agents; set 'Node'"
         );
-        return Err(member.refuse("spec.placement", Reason::NotAllowed, message));
+        return Err(member.reject("spec.placement", Reason::NotAllowed, message));
     }
     Ok(group)
 }

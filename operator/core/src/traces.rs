@@ -3,16 +3,16 @@
 use k8s_openapi::api::core::v1::{ConfigMapVolumeSource, Volume};
 
 /// Mount path of the trace collector's CA bundle.
-const DIRECTORY: &str = "/run/getvpn/collector";
+const CA_DIRECTORY: &str = "/run/getvpn/collector";
 /// ConfigMap key and file name of the trace collector's CA bundle.
-const FILE: &str = "ca.crt";
+const CA_FILE: &str = "ca.crt";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     pub endpoint: String,
     /// Name of a ConfigMap in each pod's namespace with the collector's CA bundle under `ca.crt`.
     /// If `None`, the public root CAs are trusted.
-    pub authorities: Option<String>,
+    pub ca_config_map: Option<String>,
 }
 
 impl Collector {
@@ -26,25 +26,25 @@ impl Collector {
                 format!("k8s.namespace.name={namespace},k8s.pod.name={pod}"),
             ),
         ];
-        if self.authorities.is_some() {
-            variables.push(("SSL_CERT_FILE", format!("{DIRECTORY}/{FILE}")));
+        if self.ca_config_map.is_some() {
+            variables.push(("SSL_CERT_FILE", format!("{CA_DIRECTORY}/{CA_FILE}")));
         }
         variables
     }
 
     /// Returns the volume with the collector's CA bundle and its mount path, if a bundle is
     /// configured. The volume is optional, so pods start even without the ConfigMap.
-    pub(crate) fn volume(&self, name: &str) -> Option<(Volume, &'static str)> {
-        let authorities = self.authorities.as_ref()?;
+    pub(crate) fn ca_volume(&self, name: &str) -> Option<(Volume, &'static str)> {
+        let ca_config_map = self.ca_config_map.as_ref()?;
         let volume = Volume {
             name: name.to_owned(),
             config_map: Some(ConfigMapVolumeSource {
-                name: authorities.clone(),
+                name: ca_config_map.clone(),
                 optional: Some(true),
                 ..ConfigMapVolumeSource::default()
             }),
             ..Volume::default()
         };
-        Some((volume, DIRECTORY))
+        Some((volume, CA_DIRECTORY))
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, MulticastDelivery};
 
-use crate::lists::first_few;
+use crate::lists::join_truncated;
 
 /// A `MAJOR.MINOR.PATCH` version. Pre-release and build suffixes are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,49 +14,50 @@ pub struct Version(u64, u64, u64);
 /// An error parsing a version string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid version: expected MAJOR.MINOR.PATCH")]
-pub struct NoVersion;
+pub struct ParseVersionError;
 
 impl FromStr for Version {
-    type Err = NoVersion;
+    type Err = ParseVersionError;
 
-    fn from_str(text: &str) -> Result<Self, NoVersion> {
+    fn from_str(text: &str) -> Result<Self, ParseVersionError> {
         let core = text.split(['-', '+']).next().unwrap_or_default();
         let mut numbers = core
             .split('.')
-            .map(|part| part.parse().map_err(|_| NoVersion));
-        let mut next = || numbers.next().unwrap_or(Err(NoVersion));
+            .map(|part| part.parse().map_err(|_| ParseVersionError));
+        let mut next = || numbers.next().unwrap_or(Err(ParseVersionError));
         let version = Self(next()?, next()?, next()?);
         match numbers.next() {
             None => Ok(version),
-            Some(_) => Err(NoVersion),
+            Some(_) => Err(ParseVersionError),
         }
     }
 }
 
 /// The version string that a member or key server reported, which may be unparsable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Told<'a> {
+pub struct ReportedVersion<'a> {
     pub name: &'a str,
     pub version: &'a str,
 }
 
 /// Returns a message listing the members that are newer than the oldest key server. Key servers
 /// must be upgraded first, because they may not understand a newer member's messages.
-pub fn ahead<'a>(
-    members: impl IntoIterator<Item = Told<'a>>,
-    key_servers: impl IntoIterator<Item = Told<'a>>,
+pub fn describe_newer_members<'a>(
+    members: impl IntoIterator<Item = ReportedVersion<'a>>,
+    key_servers: impl IntoIterator<Item = ReportedVersion<'a>>,
 ) -> Option<String> {
-    let read = |told: Told<'a>| Some((told.version.parse::<Version>().ok()?, told));
+    let parse =
+        |reported: ReportedVersion<'a>| Some((reported.version.parse::<Version>().ok()?, reported));
     let (oldest, server) = key_servers
         .into_iter()
-        .filter_map(read)
+        .filter_map(parse)
         .min_by_key(|(version, _)| *version)?;
     let newer = members
         .into_iter()
-        .filter_map(read)
+        .filter_map(parse)
         .filter(|(version, _)| *version > oldest)
         .map(|(_, member)| format!("`{}` ({})", member.name, member.version));
-    let newer = first_few(newer)?;
+    let newer = join_truncated(newer)?;
     Some(format!(
         "members are newer than key server `{}` ({}): {newer}; upgrade the key servers first, or a rekey may fail",
         server.name, server.version
@@ -65,42 +66,44 @@ pub fn ahead<'a>(
 
 /// Returns a message listing the members that are too old for a configured feature. Members without
 /// a valid version are ignored.
-pub fn too_old<'a>(
-    members: impl IntoIterator<Item = Told<'a>>,
+pub fn describe_outdated_members<'a>(
+    members: impl IntoIterator<Item = ReportedVersion<'a>>,
     group: &GetVpnGroup,
     member: &GroupMember,
 ) -> Option<String> {
-    let needed = FLOORS
+    let needed = MIN_VERSIONS
         .iter()
-        .filter(|floor| (floor.asked)(group, member))
-        .max_by_key(|floor| floor.version)?;
-    let behind = members
+        .filter(|requirement| (requirement.is_used)(group, member))
+        .max_by_key(|requirement| requirement.version)?;
+    let outdated = members
         .into_iter()
-        .filter(|told| {
-            let version = told.version.parse::<Version>();
+        .filter(|reported| {
+            let version = reported.version.parse::<Version>();
             version.is_ok_and(|version| version < needed.version)
         })
-        .map(|told| format!("`{}` ({})", told.name, told.version));
-    let (feature, behind) = (needed.feature, first_few(behind)?);
+        .map(|reported| format!("`{}` ({})", reported.name, reported.version));
+    let (feature, outdated) = (needed.feature, join_truncated(outdated)?);
     let Version(major, minor, patch) = needed.version;
     Some(format!(
-        "`{feature}` needs members of version {major}.{minor}.{patch}: {behind}; restart them"
+        "`{feature}` needs members of version {major}.{minor}.{patch}: {outdated}; restart them"
     ))
 }
 
 /// The first member version that supports the roster.
-const ROSTER: Version = Version(0, 2, 0);
+const MIN_ROSTER_VERSION: Version = Version(0, 2, 0);
 
 /// Returns a message listing the members that are too old for a `between: Members` rule and would
 /// ignore it.
-pub fn without_roster<'a>(members: impl IntoIterator<Item = Told<'a>>) -> Option<String> {
+pub fn describe_members_without_roster<'a>(
+    members: impl IntoIterator<Item = ReportedVersion<'a>>,
+) -> Option<String> {
     let old = members.into_iter().filter(|it| {
         it.version
             .parse::<Version>()
-            .is_ok_and(|version| version < ROSTER)
+            .is_ok_and(|version| version < MIN_ROSTER_VERSION)
     });
-    let old = first_few(old.map(|it| format!("`{}` ({})", it.name, it.version)))?;
-    let Version(major, minor, patch) = ROSTER;
+    let old = join_truncated(old.map(|it| format!("`{}` ({})", it.name, it.version)))?;
+    let Version(major, minor, patch) = MIN_ROSTER_VERSION;
     Some(format!(
         "`between: Members` needs members of version {major}.{minor}.{patch}: {old}; restart them"
     ))
@@ -108,22 +111,22 @@ pub fn without_roster<'a>(members: impl IntoIterator<Item = Told<'a>>) -> Option
 
 /// The minimum member version that a feature requires. Add an entry to `MIN_VERSIONS` for each new
 /// feature.
-struct Floor {
+struct MinVersion {
     feature: &'static str,
     version: Version,
-    asked: fn(&GetVpnGroup, &GroupMember) -> bool,
+    is_used: fn(&GetVpnGroup, &GroupMember) -> bool,
 }
 
-const FLOORS: [Floor; 2] = [
-    Floor {
+const MIN_VERSIONS: [MinVersion; 2] = [
+    MinVersion {
         feature: "multicastDelivery: HeadEndReplication",
         version: Version(0, 1, 0),
-        asked: |group, _| group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication,
+        is_used: |group, _| group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication,
     },
-    Floor {
+    MinVersion {
         feature: "direction: InboundOptional",
         version: Version(0, 1, 0),
-        asked: |_, member| member.spec.direction == MemberDirection::InboundOptional,
+        is_used: |_, member| member.spec.direction == MemberDirection::InboundOptional,
     },
 ];
 
@@ -132,26 +135,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_members_before_the_roster_hold_up_a_rule_between_members() {
+    fn only_members_without_roster_support_block_member_rules() {
         let members = [
             ("a/old", "0.1.0"),
             ("a/new", "0.2.0-dev"),
             ("a/unknown", ""),
         ];
-        let members = members.map(|(name, version)| Told { name, version });
+        let members = members.map(|(name, version)| ReportedVersion { name, version });
         let expected =
             "`between: Members` needs members of version 0.2.0: `a/old` (0.1.0); restart them";
-        assert_eq!(without_roster(members).as_deref(), Some(expected));
-        assert_eq!(without_roster(members.into_iter().skip(1)), None);
+        assert_eq!(
+            describe_members_without_roster(members).as_deref(),
+            Some(expected)
+        );
+        assert_eq!(
+            describe_members_without_roster(members.into_iter().skip(1)),
+            None
+        );
     }
 
     #[test]
     fn versions_are_compared_by_their_numbers() {
-        let read = |text: &str| text.parse::<Version>();
-        assert!(read("0.10.0").ok() > read("0.9.12").ok());
-        assert_eq!(read("1.2.3-rc.1"), Ok(Version(1, 2, 3)));
+        let parse = |text: &str| text.parse::<Version>();
+        assert!(parse("0.10.0").ok() > parse("0.9.12").ok());
+        assert_eq!(parse("1.2.3-rc.1"), Ok(Version(1, 2, 3)));
         for text in ["", "1", "1.2", "1.2.x", "1.2.3.4", "v1.2.3"] {
-            assert_eq!(read(text), Err(NoVersion), "{text}");
+            assert_eq!(parse(text), Err(ParseVersionError), "{text}");
         }
     }
 }

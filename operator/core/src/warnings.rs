@@ -6,7 +6,7 @@ use crds::policy::{Action, Rule};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::expand::covers;
-use crate::flow::port_words;
+use crate::flow::format_port_ranges;
 use crate::lists::join;
 
 /// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
@@ -35,38 +35,42 @@ const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
 
 /// Minimum number of permit rules in one SecurityAssociation for which prefix aggregation is
 /// suggested.
-const MANY_NETWORKS: usize = 4;
+const MIN_RULES_TO_AGGREGATE: usize = 4;
 
 /// The rules of one accepted SecurityAssociation, including mirror rules.
-pub(crate) struct Object {
+pub(crate) struct AssociationRules {
     pub(crate) name: String,
     /// The rules in evaluation order.
     pub(crate) rules: Vec<Rule>,
 }
 
 /// Returns the warnings for a group's accepted SecurityAssociations, as `(object name, message)`.
-pub(crate) fn policy_warnings(objects: &[Object]) -> Vec<(String, String)> {
-    let permits = |object: &Object| -> Vec<Rule> {
+pub(crate) fn policy_warnings(objects: &[AssociationRules]) -> Vec<(String, String)> {
+    let permits = |object: &AssociationRules| -> Vec<Rule> {
         let permit = |rule: &&Rule| rule.action == Action::Permit;
         object.rules.iter().filter(permit).cloned().collect()
     };
-    let all: Vec<Rule> = objects.iter().flat_map(permits).collect();
-    let mut found = Vec::new();
+    let all_permits: Vec<Rule> = objects.iter().flat_map(permits).collect();
+    let mut warnings = Vec::new();
     for object in objects {
-        let own = permits(object);
-        let messages = own
+        let own_permits = permits(object);
+        let messages = own_permits
             .iter()
-            .filter_map(exposure)
-            .chain(own.iter().filter_map(|rule| missing_mirror(rule, &all)))
-            .chain(summary(&own));
-        found.extend(messages.map(|message| (object.name.clone(), message)));
+            .filter_map(public_address_warning)
+            .chain(
+                own_permits
+                    .iter()
+                    .filter_map(|rule| missing_mirror_warning(rule, &all_permits)),
+            )
+            .chain(aggregation_warning(&own_permits));
+        warnings.extend(messages.map(|message| (object.name.clone(), message)));
     }
-    found
+    warnings
 }
 
 /// Warns about a rule that covers public addresses. The outer IP header preserves the hosts'
 /// addresses, which is suitable only for private networks.
-fn exposure(rule: &Rule) -> Option<String> {
+fn public_address_warning(rule: &Rule) -> Option<String> {
     let public = [rule.source, rule.destination]
         .into_iter()
         .find(|network| !is_private(network))?;
@@ -95,8 +99,8 @@ fn is_private(network: &IpNet) -> bool {
 
 /// Warns if no permit rule covers the reverse direction of `rule`. Multicast rules are exempt,
 /// because a multicast address is never a source.
-fn missing_mirror(rule: &Rule, permits: &[Rule]) -> Option<String> {
-    let back = Rule {
+fn missing_mirror_warning(rule: &Rule, permits: &[Rule]) -> Option<String> {
+    let reverse = Rule {
         source: rule.destination,
         destination: rule.source,
         source_ports: rule.destination_ports.clone(),
@@ -104,43 +108,44 @@ fn missing_mirror(rule: &Rule, permits: &[Rule]) -> Option<String> {
         ..rule.clone()
     };
     let multicast = rule.destination.network().is_multicast();
-    let there = permits.iter().any(|other| covers(other, &back));
-    (!multicast && !there).then(|| {
+    let is_covered = permits.iter().any(|other| covers(other, &reverse));
+    (!multicast && !is_covered).then(|| {
         format!(
             "MissingMirror: no rule encrypts the return traffic of rule `{}`: from {}{} to {}{}",
             rule.name,
-            back.source,
-            ports(&back.source_ports),
-            back.destination,
-            ports(&back.destination_ports)
+            reverse.source,
+            format_ports(&reverse.source_ports),
+            reverse.destination,
+            format_ports(&reverse.destination_ports)
         )
     })
 }
 
-fn ports(ranges: &[(u16, u16)]) -> String {
-    let words = port_words(ranges);
-    if words.is_empty() {
+fn format_ports(ranges: &[(u16, u16)]) -> String {
+    let formatted = format_port_ranges(ranges);
+    if formatted.is_empty() {
         String::new()
     } else {
-        format!(" port {}", words.join(", "))
+        format!(" port {}", formatted.join(", "))
     }
 }
 
 /// Suggests replacing many rules for adjacent networks with a few aggregated prefixes.
-fn summary(permits: &[Rule]) -> Option<String> {
+fn aggregation_warning(permits: &[Rule]) -> Option<String> {
     let networks: Vec<IpNet> = permits
         .iter()
         .filter(|rule| rule.source == rule.destination && rule.protocol.is_none())
         .map(|rule| rule.source)
         .collect();
-    let joined = IpNet::aggregate(&networks);
-    let worth = networks.len() >= MANY_NETWORKS && joined.len().saturating_mul(2) <= networks.len();
-    worth.then(|| {
+    let aggregated = IpNet::aggregate(&networks);
+    let is_worthwhile = networks.len() >= MIN_RULES_TO_AGGREGATE
+        && aggregated.len().saturating_mul(2) <= networks.len();
+    is_worthwhile.then(|| {
         format!(
             "{} permit rules cover adjacent networks and could be merged into {} ({}); fewer, wider rules take fewer SAs",
             networks.len(),
-            joined.len(),
-            join(&joined, ", ")
+            aggregated.len(),
+            join(&aggregated, ", ")
         )
     })
 }

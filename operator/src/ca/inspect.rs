@@ -1,13 +1,13 @@
 //! Extracts the names, validity and issuer of an existing certificate.
 
-use operator_core::key_server::certificates::Present;
+use operator_core::key_server::certificates::ExistingCertificate;
 use runtime::pem;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Summarizes the first certificate in `pem`, or returns `None` if it cannot be parsed. `ca` is the
 /// PEM certificate of the current CA.
-pub fn present(pem: &str, authority: &str) -> Option<Present> {
+pub fn inspect_certificate(pem: &str, ca: &str) -> Option<ExistingCertificate> {
     let found = pem::certificates(pem.as_bytes(), "tls.crt").ok()?;
     let (_, certificate) = X509Certificate::from_der(found.first()?).ok()?;
     let names = certificate.subject_alternative_name().ok()?;
@@ -19,20 +19,20 @@ pub fn present(pem: &str, authority: &str) -> Option<Present> {
         })
         .collect();
     dns_names.sort_unstable();
-    Some(Present {
+    Some(ExistingCertificate {
         dns_names,
         not_before: certificate.validity().not_before.timestamp(),
         not_after: certificate.validity().not_after.timestamp(),
-        issued_by_us: names_key_of(&certificate, authority),
+        issued_by_current_ca: has_issuer_key_id(&certificate, ca),
     })
 }
 
 /// Returns whether the Authority Key Identifier of `certificate` matches the key of `ca`
 /// (RFC 5280 §4.2.1.1). Comparing names is not enough, because a recreated CA has the same name and
 /// a new key.
-fn names_key_of(certificate: &X509Certificate<'_>, authority: &str) -> bool {
-    let found = pem::certificates(authority.as_bytes(), "ca.crt").unwrap_or_default();
-    let Some(Ok((_, authority))) = found.first().map(|der| X509Certificate::from_der(der)) else {
+fn has_issuer_key_id(certificate: &X509Certificate<'_>, ca: &str) -> bool {
+    let found = pem::certificates(ca.as_bytes(), "ca.crt").unwrap_or_default();
+    let Some(Ok((_, ca))) = found.first().map(|der| X509Certificate::from_der(der)) else {
         return false;
     };
     let mut named = certificate.extensions().iter();
@@ -42,7 +42,7 @@ fn names_key_of(certificate: &X509Certificate<'_>, authority: &str) -> bool {
     });
     issuer.is_some_and(|issuer| {
         let named = ParsedExtension::SubjectKeyIdentifier(issuer.clone());
-        let mut own = authority.extensions().iter();
-        own.any(|extension| *extension.parsed_extension() == named)
+        let mut ca_extensions = ca.extensions().iter();
+        ca_extensions.any(|extension| *extension.parsed_extension() == named)
     })
 }

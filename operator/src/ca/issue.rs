@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
 /// Lifetime of a CA certificate: ten years.
-const AUTHORITY_SECONDS: u64 = 10 * 365 * 24 * 3600;
+const CA_LIFETIME_SECONDS: u64 = 10 * 365 * 24 * 3600;
 /// Allowed clock skew. The `notBefore` of every certificate is backdated by this much.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Organization (O) in every certificate subject.
@@ -23,23 +23,23 @@ const ORGANIZATION: &str = "getvpn";
 pub enum IssueError {
     /// The CSR cannot be parsed, or its signature is invalid.
     #[error("invalid certificate request: {0}")]
-    Request(String),
+    InvalidRequest(String),
     /// The subject alternative names of the CSR differ from the single permitted DNS name.
     #[error(
-        "the certificate request must contain only the DNS name `{expected}`, but contains {asked}"
+        "the certificate request must contain only the DNS name `{expected}`, but contains {requested}"
     )]
-    Names {
+    NameMismatch {
         /// The only DNS name that the CSR may contain.
         expected: String,
-        asked: String,
+        requested: String,
     },
     #[error("cannot generate certificate: {0}")]
-    Library(#[from] rcgen::Error),
+    Rcgen(#[from] rcgen::Error),
 }
 
 /// The intended use of a certificate, which determines its extended key usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum CertificateUsage {
     /// TLS client and server authentication, or IKE authentication.
     Peer,
     /// TLS client authentication only.
@@ -52,12 +52,12 @@ pub enum Purpose {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     pub common_name: String,
-    pub unit: String,
+    pub organizational_unit: String,
     pub dns_names: Vec<String>,
 }
 
 /// A newly issued certificate and its private key.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate in PEM.
     pub certificate: String,
     /// The private key in PEM (PKCS#8).
@@ -65,18 +65,18 @@ pub struct Issued {
 }
 
 /// A CA certificate with its signing key.
-pub struct Authority {
+pub struct Ca {
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl Ca {
     /// Generates a self-signed CA. Returns its certificate and private key in PEM.
     pub fn generate(
         common_name: &str,
         now: Duration,
     ) -> Result<(String, Zeroizing<String>), IssueError> {
-        let mut parameters = parameters(common_name, None, now, AUTHORITY_SECONDS);
+        let mut parameters = base_params(common_name, None, now, CA_LIFETIME_SECONDS);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
@@ -104,14 +104,14 @@ impl Authority {
     pub fn issue(
         &self,
         subject: &Subject,
-        purpose: Purpose,
-        life: Duration,
+        usage: CertificateUsage,
+        lifetime: Duration,
         now: Duration,
-    ) -> Result<Issued, IssueError> {
-        let parameters = end_entity(subject, purpose, life, now)?;
+    ) -> Result<IssuedCertificate, IssueError> {
+        let parameters = end_entity_params(subject, usage, lifetime, now)?;
         let key = KeyPair::generate()?;
         let certificate = parameters.signed_by(&key, &self.issuer)?;
-        Ok(Issued {
+        Ok(IssuedCertificate {
             certificate: certificate.pem(),
             key: Zeroizing::new(key.serialize_pem()),
         })
@@ -119,18 +119,18 @@ impl Authority {
 
     /// Issues a certificate for the operator, valid from now. Returns the chain and the key in the
     /// DER form that rustls takes.
-    pub fn certify_operator(
+    pub fn issue_operator_certificate(
         &self,
         dns_names: Vec<String>,
-        purpose: Purpose,
-        life: Duration,
+        usage: CertificateUsage,
+        lifetime: Duration,
     ) -> anyhow::Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
         let subject = Subject {
             common_name: "getvpn-operator".to_owned(),
-            unit: "operator".to_owned(),
+            organizational_unit: "operator".to_owned(),
             dns_names,
         };
-        let issued = self.issue(&subject, purpose, life, runtime::clock::since_epoch())?;
+        let issued = self.issue(&subject, usage, lifetime, runtime::clock::since_epoch())?;
         let chain = pem::certificates(issued.certificate.as_bytes(), "tls.crt")?;
         Ok((chain, pem::private_key(issued.key.as_bytes(), "tls.key")?))
     }
@@ -142,26 +142,26 @@ impl Authority {
         request: &str,
         identity: &str,
         unit: &str,
-        life: Duration,
+        lifetime: Duration,
         now: Duration,
     ) -> Result<String, IssueError> {
         let request = CertificateSigningRequestParams::from_pem(request)
-            .map_err(|error| IssueError::Request(error.to_string()))?;
-        let asked = &request.params.subject_alt_names;
-        let expected =
-            matches!(asked.as_slice(), [SanType::DnsName(name)] if name.as_str() == identity);
-        if !expected {
-            return Err(IssueError::Names {
+            .map_err(|error| IssueError::InvalidRequest(error.to_string()))?;
+        let requested = &request.params.subject_alt_names;
+        let name_matches =
+            matches!(requested.as_slice(), [SanType::DnsName(name)] if name.as_str() == identity);
+        if !name_matches {
+            return Err(IssueError::NameMismatch {
                 expected: identity.to_owned(),
-                asked: format!("a different list of {} name(s)", asked.len()),
+                requested: format!("a different list of {} name(s)", requested.len()),
             });
         }
         let subject = Subject {
             common_name: identity.to_owned(),
-            unit: unit.to_owned(),
+            organizational_unit: unit.to_owned(),
             dns_names: vec![identity.to_owned()],
         };
-        let parameters = end_entity(&subject, Purpose::Peer, life, now)?;
+        let parameters = end_entity_params(&subject, CertificateUsage::Peer, lifetime, now)?;
         let certificate = parameters.signed_by(&request.public_key, &self.issuer)?;
         Ok(certificate.pem())
     }
@@ -173,16 +173,16 @@ impl Authority {
 /// does not contain exactly one name of type DNS.
 pub fn requested_name(request: &str) -> Result<String, IssueError> {
     let request = CertificateSigningRequestParams::from_pem(request)
-        .map_err(|error| IssueError::Request(error.to_string()))?;
+        .map_err(|error| IssueError::InvalidRequest(error.to_string()))?;
     match request.params.subject_alt_names.as_slice() {
         [SanType::DnsName(name)] => Ok(name.as_str().to_owned()),
-        _ => Err(IssueError::Request(
+        _ => Err(IssueError::InvalidRequest(
             "expected exactly one DNS name and no other subject alternative names".to_owned(),
         )),
     }
 }
 
-fn parameters(
+fn base_params(
     common_name: &str,
     unit: Option<&str>,
     now: Duration,
@@ -202,27 +202,27 @@ fn parameters(
     parameters
 }
 
-fn end_entity(
+fn end_entity_params(
     subject: &Subject,
-    purpose: Purpose,
-    life: Duration,
+    usage: CertificateUsage,
+    lifetime: Duration,
     now: Duration,
 ) -> Result<CertificateParams, IssueError> {
-    let unit = Some(subject.unit.as_str());
-    let mut parameters = parameters(&subject.common_name, unit, now, life.as_secs());
+    let unit = Some(subject.organizational_unit.as_str());
+    let mut parameters = base_params(&subject.common_name, unit, now, lifetime.as_secs());
     for name in &subject.dns_names {
         let name = SanType::DnsName(name.as_str().try_into()?);
         parameters.subject_alt_names.push(name);
     }
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    parameters.extended_key_usages = match purpose {
-        Purpose::Peer => vec![
+    parameters.extended_key_usages = match usage {
+        CertificateUsage::Peer => vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ],
-        Purpose::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
-        Purpose::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
+        CertificateUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
+        CertificateUsage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
     };
     Ok(parameters)
 }
@@ -235,9 +235,9 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1_900_000_000);
     const IDENTITY: &str = "web-0.wan.member.getvpn";
 
-    fn authority() -> Authority {
-        let (certificate, key) = Authority::generate("test", NOW).expect("CA is generated");
-        Authority::load(&certificate, &key).expect("usable")
+    fn test_ca() -> Ca {
+        let (certificate, key) = Ca::generate("test", NOW).expect("CA is generated");
+        Ca::load(&certificate, &key).expect("usable")
     }
 
     fn request(names: &[&str]) -> String {
@@ -249,12 +249,12 @@ mod tests {
     }
 
     fn sign(names: &[&str]) -> Result<String, IssueError> {
-        let life = Duration::from_secs(3600);
-        authority().sign_request(&request(names), IDENTITY, "wan.voice", life, NOW)
+        let lifetime = Duration::from_secs(3600);
+        test_ca().sign_request(&request(names), IDENTITY, "wan.voice", lifetime, NOW)
     }
 
     #[test]
-    fn a_member_gets_its_name_a_subject_with_its_group_and_a_short_life() {
+    fn member_certificate_has_expected_subject_and_lifetime() {
         use rustls_pki_types::CertificateDer;
         use rustls_pki_types::pem::PemObject;
         let pem = sign(&[IDENTITY]).expect("signed");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_another_name_for_more_names_or_for_none_is_refused() {
+    fn rejects_csr_with_wrong_extra_or_missing_names() {
         for names in [
             &["db-0.wan.member.getvpn"][..],
             &[IDENTITY, "db-0.wan.member.getvpn"],
@@ -280,14 +280,14 @@ mod tests {
             &["10.0.0.1"],
         ] {
             assert!(
-                matches!(sign(names), Err(IssueError::Names { .. })),
+                matches!(sign(names), Err(IssueError::NameMismatch { .. })),
                 "{names:?}"
             );
         }
     }
 
     #[test]
-    fn whom_a_request_is_for_is_read_from_its_only_name() {
+    fn requested_name_requires_exactly_one_dns_name() {
         let name = |names: &[&str]| requested_name(&request(names)).ok();
         assert_eq!(name(&[IDENTITY]).as_deref(), Some(IDENTITY));
         for names in [&[][..], &[IDENTITY, IDENTITY], &["10.0.0.1"]] {
@@ -296,15 +296,15 @@ mod tests {
     }
 
     #[test]
-    fn a_request_whose_signature_is_wrong_is_refused() {
+    fn rejects_csr_with_invalid_signature() {
         let good = request(&[IDENTITY]);
         let mut lines: Vec<String> = good.lines().map(str::to_owned).collect();
         let middle = lines.len() - 2;
         let line = &mut lines[middle];
         let swapped = if line.starts_with('A') { "B" } else { "A" };
         line.replace_range(0..1, swapped);
-        let life = Duration::from_secs(60);
-        let refused = authority().sign_request(&lines.join("\n"), IDENTITY, "u", life, NOW);
-        assert!(matches!(refused, Err(IssueError::Request(_))));
+        let lifetime = Duration::from_secs(60);
+        let rejected = test_ca().sign_request(&lines.join("\n"), IDENTITY, "u", lifetime, NOW);
+        assert!(matches!(rejected, Err(IssueError::InvalidRequest(_))));
     }
 }

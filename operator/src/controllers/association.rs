@@ -7,46 +7,51 @@ use std::time::Duration;
 use crds::v1alpha1::SecurityAssociation;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
-use operator_core::association::{self, Outcome};
+use operator_core::association::{self, AssociationOutcome};
 
-use super::shared_state::Worker;
-use crate::backoff::about;
+use super::shared_state::ControllerState;
+use crate::backoff::with_jitter;
 use crate::error::Error;
 use crate::group_pods;
 use crate::status::{self, now};
 
 /// Interval between periodic status checks. A status update may have been skipped because the watch
 /// cache was stale.
-const PERIOD: Duration = Duration::from_secs(300);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Requeue interval while the association waits for outdated member pods to restart.
-const RETRY: Duration = Duration::from_secs(5);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(
     object: Arc<SecurityAssociation>,
-    worker: Arc<Worker>,
+    state: Arc<ControllerState>,
 ) -> Result<Action, Error> {
     if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
     let (own, name) = (object.namespace().unwrap_or_default(), object.name_any());
-    let context = &worker.context;
-    let judged = context.judgements.within(&context.stores, &own);
-    let findings = judged.borrow_dependent();
-    let judgement = &findings.judgement;
-    let refused = judgement.rejection("SecurityAssociation", &name);
+    let context = &state.context;
+    let validation = context.validations.for_namespace(&context.cache, &own);
+    let results = validation.borrow_dependent();
+    let namespace_validation = &results.validation;
+    let own_rejection = namespace_validation.rejection("SecurityAssociation", &name);
     let group = object.spec.group_ref.name.as_str();
-    let judged = judgement.find(group).map(|judged| &judged.outcome);
-    let outcome = match (refused, judged, findings.policies.get(group)) {
-        (Some(rejection), ..) => Outcome::Rejected(rejection),
+    let validation = namespace_validation
+        .find(group)
+        .map(|validation| &validation.outcome);
+    let outcome = match (own_rejection, validation, results.policies.get(group)) {
+        (Some(rejection), ..) => AssociationOutcome::Rejected(rejection),
         (_, Some(Ok(validated)), Some(Ok(policy))) => {
-            let own = validated.warnings.iter().filter(|(of, _)| *of == name);
+            let own = validated
+                .warnings
+                .iter()
+                .filter(|(object_name, _)| *object_name == name);
             let warnings = own.map(|(_, message)| message.clone()).collect();
             let needs_roster = object.spec.rules.iter().any(|rule| rule.between.is_some());
             let too_old =
-                needs_roster.then(|| group_pods::without_roster(context, validated.group));
+                needs_roster.then(|| group_pods::roster_support_error(context, validated.group));
             match too_old.flatten() {
-                Some(message) => Outcome::MembersTooOld(message),
-                None => Outcome::Accepted { policy, warnings },
+                Some(message) => AssociationOutcome::MembersTooOld(message),
+                None => AssociationOutcome::Accepted { policy, warnings },
             }
         }
         (_, Some(Ok(_)), Some(Err(error))) => {
@@ -54,18 +59,22 @@ pub(super) async fn reconcile(
             return Ok(Action::await_change());
         }
         (_, Some(Err(rejections)), _) if !rejections.is_empty() => {
-            Outcome::GroupNotServed(&rejections[0])
+            AssociationOutcome::GroupRejected(&rejections[0])
         }
         // The watch cache does not have the object yet. Its watch event will trigger another
         // reconcile.
         _ => return Ok(Action::await_change()),
     };
-    let before = object.status.as_ref();
+    let previous = object.status.as_ref();
     let status = association::status(&object, &outcome, &now());
-    if status::write(context, &*object, before, &status, "SecurityAssociation").await? {
-        let notice = association::notice(before, &status);
-        worker.emit(&*object, notice).await;
+    if status::write(context, &*object, previous, &status, "SecurityAssociation").await? {
+        let notice = association::rejection_event(previous, &status);
+        state.emit(&*object, notice).await;
     }
-    let waits = matches!(outcome, Outcome::MembersTooOld(_));
-    Ok(Action::requeue(about(if waits { RETRY } else { PERIOD })))
+    let awaits_restart = matches!(outcome, AssociationOutcome::MembersTooOld(_));
+    Ok(Action::requeue(with_jitter(if awaits_restart {
+        RESTART_POLL_INTERVAL
+    } else {
+        RESYNC_INTERVAL
+    })))
 }

@@ -24,44 +24,46 @@ use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::group::Rejection;
-use operator_core::key_server::events::notices;
-use operator_core::key_server::inputs::guests;
-use operator_core::key_server::ownership::Foreign;
-use operator_core::key_server::rollout::Step;
-use operator_core::key_server::status::{Facts, Failure, Host, Members};
+use operator_core::key_server::events::transition_events;
+use operator_core::key_server::inputs::guest_groups;
+use operator_core::key_server::ownership::ConflictingObject;
+use operator_core::key_server::rollout::RolloutStep;
+use operator_core::key_server::status::{
+    GroupStatusInputs, KeyServerHost, MemberCounts, PermanentFailure,
+};
 use operator_core::migration::networks;
-use operator_core::namespace::JudgedGroup;
+use operator_core::namespace::GroupValidation;
 use operator_core::selection::pod_selectors;
 use operator_core::sharing::GroupKey;
 use operator_core::{labels, policy};
 
-use super::shared_state::{Memory, Worker};
-use crate::backoff::about;
+use super::shared_state::{CachedGroupState, ControllerState};
+use crate::backoff::with_jitter;
 use crate::ca_bundle;
 use crate::error::Error;
-use crate::fetch::Namespace;
+use crate::fetch::NamespaceResources;
 use crate::sharing;
 use crate::status::{self, now};
-use crate::validation_cache::Findings;
-use admin_sync::{Programmed, Wanted};
-use admission::Fault;
-use key_server_set::SetState;
+use crate::validation_cache::ValidationResults;
+use admin_sync::{DesiredGroup, SyncOutcome};
+use admission::KeyServerSetError;
+use key_server_set::KeyServerSetState;
 
 /// Interval for polling the key servers of an idle group. Key servers do not push their state.
-pub(super) const PERIOD: Duration = Duration::from_secs(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Polling interval while a rollout or migration is in progress.
-const SOON: Duration = Duration::from_secs(1);
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn reconcile(
     object: Arc<GetVpnGroup>,
-    worker: Arc<Worker>,
+    state: Arc<ControllerState>,
 ) -> Result<Action, Error> {
-    let own = object.namespace().unwrap_or_default();
-    let api: Api<GetVpnGroup> = Api::namespaced(worker.context.client.clone(), &own);
+    let namespace = object.namespace().unwrap_or_default();
+    let api: Api<GetVpnGroup> = Api::namespaced(state.context.client.clone(), &namespace);
     Ok(finalizer(&api, labels::FINALIZER, object, |event| async {
         match event {
-            Event::Apply(group) => apply(&group, &worker).await,
-            Event::Cleanup(group) => clean_up(&group, &worker).await,
+            Event::Apply(group) => apply(&group, &state).await,
+            Event::Cleanup(group) => clean_up(&group, &state).await,
         }
     })
     .await?)
@@ -69,36 +71,43 @@ pub(super) async fn reconcile(
 
 /// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through
 /// their owner references.
-async fn clean_up(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
-    let (own, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    worker.context.authorities.delete(&own, &name).await?;
-    worker.key_servers.forget(&own, &name).await;
-    worker.observations.put(&own, &name, None);
-    worker.forget(&own, &name);
+async fn clean_up(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
+    let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
+    state.context.ca_store.delete(&namespace, &name).await?;
+    state
+        .key_servers
+        .remove_credentials(&namespace, &name)
+        .await;
+    state.member_lists.update(&namespace, &name, None);
+    state.remove_group_state(&namespace, &name);
     tracing::info!(
-        namespace = own,
+        namespace = namespace,
         group = name,
         "deleted the CAs of the deleted group"
     );
     Ok(Action::await_change())
 }
 
-async fn apply(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
-    let (own, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let mut memory = worker.memory(&own, &name, group.uid().as_deref().unwrap_or_default());
+async fn apply(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
+    let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
+    let mut group_state = state.load_group_state(
+        &namespace,
+        &name,
+        group.uid().as_deref().unwrap_or_default(),
+    );
     let reconciliation = Reconciliation {
         group,
-        worker,
-        own: &own,
+        state,
+        namespace: &namespace,
         name: &name,
         paused: labels::annotation(&group.metadata, labels::RECONCILE) == Some(labels::PAUSED),
-        refusals: Vec::new(),
+        rejections: Vec::new(),
         failure: None,
-        retried: None,
+        transient_error: None,
         migration: None,
     };
-    let result = reconciliation.run(&mut memory).await;
-    worker.remember(&own, &name, memory);
+    let result = reconciliation.run(&mut group_state).await;
+    state.save_group_state(&namespace, &name, group_state);
     result
 }
 
@@ -106,89 +115,106 @@ async fn apply(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
 /// the status.
 struct Reconciliation<'a> {
     group: &'a GetVpnGroup,
-    worker: &'a Worker,
-    own: &'a str,
+    state: &'a ControllerState,
+    namespace: &'a str,
     name: &'a str,
     paused: bool,
     /// Validation and admission errors in the group's spec.
-    refusals: Vec<Rejection>,
+    rejections: Vec<Rejection>,
     /// The first failure that requires manual intervention.
-    failure: Option<Failure>,
+    failure: Option<PermanentFailure>,
     /// Message of a transient error that will be retried.
-    retried: Option<String>,
+    transient_error: Option<String>,
     /// The migration whose current step is applied to the key servers' policy.
     migration: Option<MigrationStatus>,
 }
 
 impl Reconciliation<'_> {
-    async fn run(mut self, memory: &mut Memory) -> Result<Action, Error> {
-        let stores = &self.worker.context.stores;
-        let namespace = self.worker.context.judgements.within(stores, self.own);
-        let (all, findings) = (namespace.borrow_owner(), namespace.borrow_dependent());
-        let Some(judged) = findings.judgement.find(self.name) else {
+    async fn run(mut self, group_state: &mut CachedGroupState) -> Result<Action, Error> {
+        let cache = &self.state.context.cache;
+        let namespace = self
+            .state
+            .context
+            .validations
+            .for_namespace(cache, self.namespace);
+        let (objects, results) = (namespace.borrow_owner(), namespace.borrow_dependent());
+        let Some(validation) = results.validation.find(self.name) else {
             // The watch cache does not have the group yet. Its watch event will trigger another
             // reconcile.
-            return Ok(Action::requeue(SOON));
+            return Ok(Action::requeue(FAST_POLL_INTERVAL));
         };
-        self.validate(judged, all);
-        let mut set = self.reconcile_key_servers(judged, all, memory).await;
-        self.check_enrolment();
-        let admitted = sharing::admitted_namespaces(stores, self.group);
-        let mut policy = self.policy(findings, admitted.as_ref());
+        self.validate(validation, objects);
+        let mut set = self
+            .reconcile_key_servers(validation, objects, group_state)
+            .await;
+        self.check_enrolment_config_map();
+        let admitted = sharing::admitted_namespaces(cache, self.group);
+        let mut policy = self.policy(results, admitted.as_ref());
         self.migration = migration::current(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply(policy.to_mut(), migration.step);
             // Invalidate the cached member list, because a migration needs current
             // acknowledgements.
-            memory.members_listed.take_if(|_| migration.from.is_some());
+            group_state
+                .last_member_listing
+                .take_if(|_| migration.from.is_some());
         }
         let policy = policy.as_deref();
-        let wanted = Wanted {
+        let desired = DesiredGroup {
             policy,
             namespaces: admitted.as_ref(),
         };
-        let programmed = self.push_policy(judged, wanted, &mut set, memory).await;
-        let rows = programmed.rows.as_deref();
-        let members = member_count::count(&self.worker.context, self.group, rows, memory);
-        let observations = &self.worker.observations;
-        if observations.put(self.own, self.name, programmed.rows.clone()) {
-            let members = sharing::members_of(stores, |group| group == GroupKey::of(self.group));
-            self.worker.queues.members.push_all(members);
+        let synced = self
+            .push_policy(validation, desired, &mut set, group_state)
+            .await;
+        let rows = synced.rows.as_deref();
+        let members = member_count::count(&self.state.context, self.group, rows, group_state);
+        let member_lists = &self.state.member_lists;
+        if member_lists.update(self.namespace, self.name, synced.rows.clone()) {
+            let members = sharing::members_referencing(cache, |group| {
+                group == GroupKey::from_group(self.group)
+            });
+            self.state.queues.members.push_all(members);
         }
-        let selectors = pod_selectors(all.members.iter().map(AsRef::as_ref), self.name);
+        let selectors = pod_selectors(objects.members.iter().map(AsRef::as_ref), self.name);
         let is_migrating = self
-            .write_status(judged, policy, &set, &programmed, members, selectors)
+            .write_status(validation, policy, &set, &synced, members, selectors)
             .await?;
-        if let Some(message) = self.retried {
-            return Err(Error::Retried(message));
+        if let Some(message) = self.transient_error {
+            return Err(Error::Transient(message));
         }
         // Return failures that need manual intervention as errors too, so that the metrics count
         // them.
         let stalled = self.failure.map(|failure| failure.message);
-        if let Some(message) = stalled.or(programmed.refused) {
+        if let Some(message) = stalled.or(synced.policy_rejection) {
             return Err(Error::Stalled(message));
         }
-        let resting = matches!(set.step, Some(Step::Rest) | None) && !is_migrating;
-        Ok(Action::requeue(about(if resting { PERIOD } else { SOON })))
+        let is_idle = matches!(set.step, Some(RolloutStep::Done) | None) && !is_migrating;
+        Ok(Action::requeue(with_jitter(if is_idle {
+            POLL_INTERVAL
+        } else {
+            FAST_POLL_INTERVAL
+        })))
     }
 
-    fn stall(&mut self, reason: &'static str, message: String) {
-        self.failure.get_or_insert(Failure { reason, message });
+    fn mark_stalled(&mut self, reason: &'static str, message: String) {
+        self.failure
+            .get_or_insert(PermanentFailure { reason, message });
     }
 
-    fn validate(&mut self, judged: &JudgedGroup<'_>, all: &Namespace) {
-        if let Err(rejections) = &judged.outcome
+    fn validate(&mut self, validation: &GroupValidation<'_>, objects: &NamespaceResources) {
+        if let Err(rejections) = &validation.outcome
             && self.group.spec.external_key_servers.is_none()
         {
-            self.refusals.extend_from_slice(rejections);
+            self.rejections.extend_from_slice(rejections);
         }
         if self.is_guest()
-            && let Some(host) = judged.host
+            && let Some(host) = validation.host
         {
-            let (_, refused) = guests(host, &all.groups);
-            let refused = refused.into_iter();
-            self.refusals
-                .extend(refused.filter(|refused| refused.name == self.name));
+            let (_, rejected) = guest_groups(host, &objects.groups);
+            let rejected = rejected.into_iter();
+            self.rejections
+                .extend(rejected.filter(|rejected| rejected.name == self.name));
         }
     }
 
@@ -199,30 +225,31 @@ impl Reconciliation<'_> {
 
     async fn reconcile_key_servers(
         &mut self,
-        judged: &JudgedGroup<'_>,
-        all: &Namespace,
-        memory: &mut Memory,
-    ) -> SetState {
-        let mut set = SetState::default();
-        let Some(host) = judged.host else {
+        validation: &GroupValidation<'_>,
+        objects: &NamespaceResources,
+        group_state: &mut CachedGroupState,
+    ) -> KeyServerSetState {
+        let mut set = KeyServerSetState::default();
+        let Some(host) = validation.host else {
             return set;
         };
         let reconciled = if self.is_guest() {
-            key_server_set::observe(self.worker, self.own, &host.name_any(), &mut set)
+            key_server_set::observe(self.state, self.namespace, &host.name_any(), &mut set)
                 .await
-                .map_err(Fault::Error)
+                .map_err(KeyServerSetError::Failed)
         } else {
-            let (guests, _) = guests(host, &all.groups);
+            let (guests, _) = guest_groups(host, &objects.groups);
             // Guest groups are derived from their specs, because their status may be stale.
-            let (worker, group) = (self.worker, self.group);
-            key_server_set::reconcile(worker, group, &guests, self.paused, &mut set, memory).await
+            let (state, group) = (self.state, self.group);
+            key_server_set::reconcile(state, group, &guests, self.paused, &mut set, group_state)
+                .await
         };
         match reconciled {
             Ok(()) => {}
-            Err(Fault::Rejected(rejection)) => self.refusals.push(rejection),
-            Err(Fault::Error(error)) => match error.stalled() {
-                Some(reason) => self.stall(reason, error.to_string()),
-                None => self.retried = Some(error.to_string()),
+            Err(KeyServerSetError::Rejected(rejection)) => self.rejections.push(rejection),
+            Err(KeyServerSetError::Failed(error)) => match error.stalled_reason() {
+                Some(reason) => self.mark_stalled(reason, error.to_string()),
+                None => self.transient_error = Some(error.to_string()),
             },
         }
         set
@@ -230,18 +257,21 @@ impl Reconciliation<'_> {
 
     /// Marks the group as stalled if a third-party ConfigMap has the name of the enrolment
     /// ConfigMap that pods in this namespace need.
-    fn check_enrolment(&mut self) {
-        let (applier, own) = (&self.worker.applier, self.own);
-        let injected = || ca_bundle::injected(&self.worker.context);
-        if applier.is_taken("ConfigMap", own, ENROLMENT_CONFIG_MAP)
-            && injected().iter().any(|it| it == own)
+    fn check_enrolment_config_map(&mut self) {
+        let (applier, namespace) = (&self.state.applier, self.namespace);
+        let injected = || ca_bundle::enrolment_namespaces(&self.state.context);
+        if applier.has_name_conflict("ConfigMap", namespace, ENROLMENT_CONFIG_MAP)
+            && injected().iter().any(|it| it == namespace)
         {
-            let error = Error::Foreign(vec![Foreign {
+            let error = Error::NameConflict(vec![ConflictingObject {
                 kind: "ConfigMap".to_owned(),
                 name: ENROLMENT_CONFIG_MAP.to_owned(),
                 group: None,
             }]);
-            self.stall(error.stalled().unwrap_or_default(), error.to_string());
+            self.mark_stalled(
+                error.stalled_reason().unwrap_or_default(),
+                error.to_string(),
+            );
         }
     }
 
@@ -249,23 +279,23 @@ impl Reconciliation<'_> {
     /// namespaces.
     fn policy<'a>(
         &mut self,
-        findings: &'a Findings<'_>,
+        results: &'a ValidationResults<'_>,
         admitted: Option<&BTreeSet<String>>,
     ) -> Option<Cow<'a, GroupPolicy>> {
-        if !self.refusals.is_empty() {
+        if !self.rejections.is_empty() {
             return None;
         }
-        match findings.policies.get(self.name)? {
+        match results.policies.get(self.name)? {
             Ok(policy) => {
                 let mut policy = Cow::Borrowed(policy);
                 if let Some(namespaces) = admitted {
                     let authorization = &mut policy.to_mut().authorization;
-                    policy::keep_to_namespaces(self.group, authorization, namespaces);
+                    policy::restrict_to_namespaces(self.group, authorization, namespaces);
                 }
                 Some(policy)
             }
             Err(error) => {
-                self.stall("PolicyRejected", error.to_string());
+                self.mark_stalled("PolicyRejected", error.to_string());
                 None
             }
         }
@@ -273,99 +303,112 @@ impl Reconciliation<'_> {
 
     async fn push_policy(
         &mut self,
-        judged: &JudgedGroup<'_>,
-        wanted: Wanted<'_>,
-        set: &mut SetState,
-        memory: &mut Memory,
-    ) -> Programmed {
-        let mut programmed = Programmed::default();
-        let Some(dialled) = set.dialled.as_ref().filter(|_| !self.paused) else {
-            return programmed;
+        validation: &GroupValidation<'_>,
+        desired: DesiredGroup<'_>,
+        set: &mut KeyServerSetState,
+        group_state: &mut CachedGroupState,
+    ) -> SyncOutcome {
+        let mut synced = SyncOutcome::default();
+        let Some(client) = set.client.as_ref().filter(|_| !self.paused) else {
+            return synced;
         };
-        let (worker, observed) = (self.worker, &mut set.observed);
+        let (state, observed) = (self.state, &mut set.observed);
         // Remove stale groups first. State left by a deleted resource blocks a new group with the
         // same name.
-        if let Some(host) = judged.host.filter(|_| !self.is_guest()) {
-            admin_sync::remove_foreign_groups(
-                worker,
-                self.own,
+        if let Some(host) = validation.host.filter(|_| !self.is_guest()) {
+            admin_sync::remove_stale_groups(
+                state,
+                self.namespace,
                 &host.name_any(),
-                dialled,
+                client,
                 observed,
             )
             .await;
         }
-        let done = &mut programmed;
-        let asked =
-            admin_sync::program(worker, self.group, wanted, dialled, observed, memory, done).await;
-        if let Err(error) = asked {
-            self.retried.get_or_insert(error.to_string());
+        let outcome = &mut synced;
+        let result = admin_sync::sync_group(
+            state,
+            self.group,
+            desired,
+            client,
+            observed,
+            group_state,
+            outcome,
+        )
+        .await;
+        if let Err(error) = result {
+            self.transient_error.get_or_insert(error.to_string());
         }
-        programmed
+        synced
     }
 
     /// Updates the group's status and emits Events for changes. Returns whether the group is
     /// migrating.
     async fn write_status(
         &self,
-        judged: &JudgedGroup<'_>,
+        validation: &GroupValidation<'_>,
         policy: Option<&GroupPolicy>,
-        set: &SetState,
-        programmed: &Programmed,
-        members: Members,
+        set: &KeyServerSetState,
+        synced: &SyncOutcome,
+        members: MemberCounts,
         pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
     ) -> Result<bool, Error> {
         let group = self.group;
-        let validated = judged.outcome.as_ref().ok();
+        let validated = validation.outcome.as_ref().ok();
         let rejections = validated.map_or(&[][..], |validated| &validated.rejections);
         let warnings = validated.into_iter().flat_map(|it| &it.warnings);
-        let remarks = set.remarks.iter().filter(|(object, _)| object == self.name);
-        let warnings: Vec<_> = remarks.chain(warnings).cloned().collect();
-        let host = judged.host.and_then(|host| {
+        let admission_warnings = set
+            .admission_warnings
+            .iter()
+            .filter(|(object, _)| object == self.name);
+        let warnings: Vec<_> = admission_warnings.chain(warnings).cloned().collect();
+        let host = validation.host.and_then(|host| {
             let key_servers = host.spec.key_servers.as_ref()?;
             Some((host.name_any(), key_servers.replicas))
         });
-        let facts = Facts {
+        let inputs = GroupStatusInputs {
             group,
             previous: group.status.as_ref(),
             now: now(),
             paused: self.paused,
-            refusals: &self.refusals,
+            group_rejections: &self.rejections,
             rejections,
             warnings: &warnings,
             policy: policy.map(policy::summary),
-            policy_in_force: programmed.in_force,
-            policy_refused: programmed.refused.clone(),
-            host: host.as_ref().map(|(name, replicas)| Host {
+            policy_active: synced.policy_active,
+            policy_rejection: synced.policy_rejection.clone(),
+            host: host.as_ref().map(|(name, replicas)| KeyServerHost {
                 group: name,
                 replicas: usize::try_from(*replicas).unwrap_or_default(),
                 observed: &set.observed,
                 step: set.step.as_ref(),
-                growing: set.growing.clone(),
-                asked: set.dialled.is_some(),
+                expanding_claims: set.expanding_claims.clone(),
+                queried: set.client.is_some(),
             }),
             members,
             failure: self.failure.clone(),
-            retried: self.retried.clone(),
-            signing_key_fault: programmed.signing_key_fault.clone(),
-            evicted: programmed.evicted.clone(),
+            transient_error: self.transient_error.clone(),
+            signing_key_error: synced.signing_key_error.clone(),
+            evicted: synced.evicted.clone(),
             pod_selectors,
-            handled_rekey_request: programmed.handled_rekey_request.clone(),
+            handled_rekey_request: synced.handled_rekey_request.clone(),
         };
-        let context = &self.worker.context;
+        let context = &self.state.context;
         let status = migration::status(
-            &context.stores,
-            &facts,
+            &context.cache,
+            &inputs,
             self.migration.as_ref(),
-            programmed.rows.as_deref(),
+            synced.rows.as_deref(),
         );
-        let before = group.status.as_ref();
-        if status::write(context, group, before, &status, "GetVpnGroup").await? {
-            let before = before.cloned().unwrap_or_default();
-            self.worker.emit(group, notices(&before, &status)).await;
+        let previous = group.status.as_ref();
+        if status::write(context, group, previous, &status, "GetVpnGroup").await? {
+            let previous = previous.cloned().unwrap_or_default();
+            self.state
+                .emit(group, transition_events(&previous, &status))
+                .await;
         }
         Ok(
-            status::migration_interval(networks::status(group), status.migration.as_ref())
+            status::migration_requeue_delay(networks::status(group), status.migration.as_ref())
                 .is_some(),
         )
     }

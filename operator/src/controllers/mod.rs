@@ -21,29 +21,29 @@ use runtime::shutdown::Shutdown;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::backoff::about;
+use crate::backoff::with_jitter;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
-use crate::kube_requests::Kind;
+use crate::kube_requests::StaticResource;
 use crate::metrics::{KindLabel, OutcomeLabel};
-use crate::serving::Serving;
+use crate::serving::ServingTls;
 use crate::watch_store;
 use crate::{ca_bundle, certificate_requests, node_agents};
-use queue::Queues;
-use shared_state::Worker;
+use queue::WorkQueues;
+use shared_state::ControllerState;
 
 /// Window in which a burst of events for one object, such as pod updates, is merged into a single
 /// reconcile.
-const DEBOUNCE: Duration = Duration::from_millis(100);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tasks that run while this replica is the leader.
-pub struct Acting {
+pub struct LeaderTasks {
     controllers: JoinSet<()>,
     triggers: JoinSet<()>,
 }
 
-impl Acting {
+impl LeaderTasks {
     /// Runs `task` for as long as this replica is the leader.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.triggers.spawn(task);
@@ -54,140 +54,140 @@ impl Acting {
     ///
     /// The limit is needed because a controller waits forever for a namespace that the operator may
     /// not list.
-    pub async fn finish(mut self, patience: Duration) {
-        let ended = async { while self.controllers.join_next().await.is_some() {} };
-        if timeout(patience, ended).await.is_err() {
+    pub async fn finish(mut self, grace_period: Duration) {
+        let drained = async { while self.controllers.join_next().await.is_some() {} };
+        if timeout(grace_period, drained).await.is_err() {
             tracing::warn!(
                 "reconciles did not finish before the shutdown timeout; the next leader will resume them"
             );
         }
-        self.stop().await;
+        self.abort().await;
     }
 
     /// Aborts all tasks immediately, because another replica may already be the leader.
-    pub async fn stop(mut self) {
+    pub async fn abort(mut self) {
         self.controllers.shutdown().await;
         self.triggers.shutdown().await;
     }
 }
 
 /// Starts all controllers. On `shutdown`, they finish their running reconciles and exit.
-pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Acting {
+pub fn start(context: &Context, serving: &ServingTls, shutdown: &Shutdown) -> LeaderTasks {
     let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
-    let queues = Arc::new(Queues::default());
-    let mut worker = Worker::new(context.clone(), queues.clone());
-    worker.admission = context.arguments.admission(serving.is_restricted);
-    let worker = Arc::new(worker);
+    let queues = Arc::new(WorkQueues::default());
+    let mut state = ControllerState::new(context.clone(), queues.clone());
+    state.admission = context.arguments.admission(serving.is_restricted);
+    let state = Arc::new(state);
     triggers::start(context, &queues, &mut triggers);
-    triggers.spawn(ca_bundle::keep(
+    triggers.spawn(ca_bundle::run_publisher(
         context.clone(),
         serving.clone(),
-        worker.applier.clone(),
+        state.applier.clone(),
     ));
     triggers.spawn(protection::protect_namespaces(context.clone()));
-    triggers.spawn(protection::keep_transport_policies(
+    triggers.spawn(protection::reconcile_transport_policies(
         context.clone(),
-        worker.applier.clone(),
+        state.applier.clone(),
     ));
     if context.arguments.node_agents == Switch::Enabled {
-        triggers.spawn(node_agents::keep_labels(context.clone()));
+        triggers.spawn(node_agents::run_controller(context.clone()));
         let queues = queues.clone();
-        triggers.spawn(node_agents::running_pods::notice(
+        triggers.spawn(node_agents::running_pods::watch_candidates(
             context.clone(),
             move |namespace, name| queues.members.push(namespace, name),
         ));
     }
     let members = queues.clone();
-    triggers.spawn(certificate_requests::answer_all(
+    triggers.spawn(certificate_requests::run_signer(
         context.clone(),
         move |namespace, name| members.members.push(namespace, name),
     ));
-    let stores = &context.stores;
-    for store in stores.groups.stores() {
-        let receive = queues.groups.receive();
-        let worker = worker.clone();
-        tasks.spawn(control(
+    let cache = &context.cache;
+    for store in cache.groups.stores() {
+        let receiver = queues.groups.subscribe();
+        let state = state.clone();
+        tasks.spawn(run_controller(
             "GetVpnGroup",
             store.clone(),
-            receive,
-            worker,
+            receiver,
+            state,
             shutdown.clone(),
             group::reconcile,
         ));
     }
-    for store in stores.associations.stores() {
-        let receive = queues.associations.receive();
-        let worker = worker.clone();
-        tasks.spawn(control(
+    for store in cache.associations.stores() {
+        let receiver = queues.associations.subscribe();
+        let state = state.clone();
+        tasks.spawn(run_controller(
             "SecurityAssociation",
             store.clone(),
-            receive,
-            worker,
+            receiver,
+            state,
             shutdown.clone(),
             association::reconcile,
         ));
     }
-    for store in stores.members.stores() {
-        let receive = queues.members.receive();
-        let worker = worker.clone();
-        tasks.spawn(control(
+    for store in cache.members.stores() {
+        let receiver = queues.members.subscribe();
+        let state = state.clone();
+        tasks.spawn(run_controller(
             "GroupMember",
             store.clone(),
-            receive,
-            worker,
+            receiver,
+            state,
             shutdown.clone(),
             member::reconcile,
         ));
     }
-    queues.everything(stores);
-    Acting {
+    queues.enqueue_all(cache);
+    LeaderTasks {
         controllers: tasks,
         triggers,
     }
 }
 
 /// Reconciles the queued objects of one store until shutdown.
-async fn control<K: Kind, F>(
+async fn run_controller<K: StaticResource, F>(
     kind: &'static str,
     store: Store<K>,
-    receive: queue::Receive<K>,
-    worker: Arc<Worker>,
+    receiver: queue::QueueReceiver<K>,
+    state: Arc<ControllerState>,
     mut shutdown: Shutdown,
-    reconcile: fn(Arc<K>, Arc<Worker>) -> F,
+    reconcile: fn(Arc<K>, Arc<ControllerState>) -> F,
 ) where
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
     // Skip objects that are not in this store. They belong to the controller of another watch
     // scope.
     let known = store.clone();
-    let queue = receive
+    let queue = receiver
         .take_until(async move { shutdown.wait().await })
         .filter(move |reference| std::future::ready(known.get(reference).is_some()))
         .map(Ok::<_, std::convert::Infallible>);
     let config = Config::default()
-        .debounce(DEBOUNCE)
-        .concurrency(worker.context.arguments.max_concurrent_reconciles);
-    let work = move |object: Arc<K>, worker: Arc<Worker>| {
+        .debounce(DEBOUNCE_INTERVAL)
+        .concurrency(state.context.arguments.max_concurrent_reconciles);
+    let reconciler = move |object: Arc<K>, state: Arc<ControllerState>| {
         Box::pin(async move {
-            let begun = runtime::clock::now();
+            let started = runtime::clock::now();
             let meta = object.meta();
             let namespace = meta.namespace.clone().unwrap_or_default();
             // If the namespace cannot be listed, its objects must not be mistaken for deleted, so
             // skip the reconcile. An object that is being deleted is still finalized.
-            let known = worker.context.stores.knows(&namespace);
+            let known = state.context.cache.is_namespace_synced(&namespace);
             let result = if known || meta.deletion_timestamp.is_some() {
-                reconcile(object.clone(), worker.clone()).await
+                reconcile(object.clone(), state.clone()).await
             } else {
                 Err(Error::Forbidden(namespace.clone()))
             };
-            let metrics = &worker.context.metrics;
+            let metrics = &state.context.metrics;
             metrics
                 .reconcile_seconds
                 .get_or_create(&KindLabel { kind })
-                .observe(runtime::clock::now().duration_since(begun).as_secs_f64());
+                .observe(runtime::clock::now().duration_since(started).as_secs_f64());
             let outcome = match &result {
                 Ok(_) => {
-                    worker.back_off.succeeded(&key(kind, &*object));
+                    state.backoff.reset(&backoff_key(kind, &*object));
                     "Success"
                 }
                 Err(error) => error.reason(),
@@ -196,32 +196,35 @@ async fn control<K: Kind, F>(
                 .reconciles
                 .get_or_create(&OutcomeLabel { kind, outcome })
                 .inc();
-            runtime::traces::record("reconcile", begun, |span| {
+            runtime::traces::record("reconcile", started, |span| {
                 span.set("getvpn.kind", kind);
                 span.set("k8s.namespace.name", namespace);
                 span.set("getvpn.name", meta.name.clone().unwrap_or_default());
                 span.set("getvpn.outcome", outcome);
                 if let Err(error) = &result {
-                    span.fail(runtime::causes(error));
+                    span.fail(runtime::error_chain(error));
                 }
             });
             result
         })
     };
-    let on_error = move |object: Arc<K>, error: &Error, worker: Arc<Worker>| {
-        let pause = pause(error, worker.back_off.failed(&key(kind, &*object)));
+    let on_error = move |object: Arc<K>, error: &Error, state: Arc<ControllerState>| {
+        let delay = requeue_delay(
+            error,
+            state.backoff.record_failure(&backoff_key(kind, &*object)),
+        );
         let meta = object.meta();
         tracing::warn!(
             kind,
             namespace = meta.namespace,
             name = meta.name,
-            error = runtime::causes(error),
-            again_in_seconds = pause.as_secs_f64(),
+            error = runtime::error_chain(error),
+            again_in_seconds = delay.as_secs_f64(),
             "reconciling an object failed"
         );
-        Action::requeue(pause)
+        Action::requeue(delay)
     };
-    applier(work, on_error, worker, store, queue, config)
+    applier(reconciler, on_error, state, store, queue, config)
         // Discard the results: `on_error` has already logged failures, and deleted objects need no
         // action.
         .for_each(|_| async {})
@@ -230,15 +233,15 @@ async fn control<K: Kind, F>(
 
 /// Returns the requeue delay after `error`. For a stalled group, `backoff` is capped at the normal
 /// polling interval, because its key servers and members keep running.
-fn pause(error: &Error, back_off: Duration) -> Duration {
+fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
-        Error::Stalled(_) => back_off.min(about(group::PERIOD)),
-        _ => back_off,
+        Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),
+        _ => backoff,
     }
 }
 
 /// Hashes an object's kind, namespace and name into its backoff key.
-fn key(kind: &str, object: &impl Kind) -> u64 {
+fn backoff_key(kind: &str, object: &impl StaticResource) -> u64 {
     watch_store::hash((kind, &object.meta().namespace, &object.meta().name))
 }
 
@@ -247,24 +250,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_group_is_looked_at_as_often_as_others() {
+    fn stalled_group_is_requeued_at_normal_interval() {
         let long = Duration::from_secs(120);
         let stalled = Error::Stalled("a volume cannot grow".to_owned());
-        assert!(pause(&stalled, long) <= group::PERIOD * 11 / 10);
-        assert_eq!(pause(&stalled, Duration::ZERO), Duration::ZERO);
-        let retried = Error::Retried("a key server does not answer".to_owned());
-        assert_eq!(pause(&retried, long), long);
+        assert!(requeue_delay(&stalled, long) <= group::POLL_INTERVAL * 11 / 10);
+        assert_eq!(requeue_delay(&stalled, Duration::ZERO), Duration::ZERO);
+        let retried = Error::Transient("a key server does not answer".to_owned());
+        assert_eq!(requeue_delay(&retried, long), long);
     }
 
     #[tokio::test]
-    async fn work_that_never_ends_is_dropped_at_the_end() {
+    async fn finish_aborts_hung_tasks() {
         let mut controllers = JoinSet::new();
         controllers.spawn(std::future::pending::<()>());
-        let acting = Acting {
+        let leader_tasks = LeaderTasks {
             controllers,
             triggers: JoinSet::new(),
         };
-        timeout(Duration::from_secs(30), acting.finish(Duration::ZERO))
+        timeout(Duration::from_secs(30), leader_tasks.finish(Duration::ZERO))
             .await
             .expect("finish returns");
     }

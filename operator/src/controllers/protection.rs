@@ -14,18 +14,18 @@ use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use operator_core::labels;
-use operator_core::protection::{self, GROUP, GroupName, MEMBER, Plan};
+use operator_core::protection::{self, DEFAULT_GROUP, DEFAULT_MEMBER, GroupName, ProtectionPlan};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::DEBOUNCE;
+use super::DEBOUNCE_INTERVAL;
 use crate::apply::Applier;
 use crate::cli::Switch;
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
-use crate::kube_requests::{self, Namespaced};
+use crate::error::{ApiContext as _, Error};
+use crate::kube_requests::{self, NamespacedResource};
 use crate::messages::NOT_PROTECTED;
-use crate::watch_store::{Touch, changed_in, news};
+use crate::watch_store::{WatchEvent, change_filter, wait_for_change};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between periodic passes, needed because no watch event signals that a missing
@@ -34,15 +34,16 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Creates the resources for labelled namespaces, and removes deleted namespaces from the group.
 pub(super) async fn protect_namespaces(context: Context) {
-    let Some(namespaces) = &context.stores.namespaces else {
+    let Some(namespaces) = &context.cache.namespaces else {
         return;
     };
-    let (mut touched, mut members) = (namespaces.touched(), context.stores.members.touched());
+    let (mut namespace_events, mut members) =
+        (namespaces.subscribe(), context.cache.members.subscribe());
     let mut deleted = BTreeSet::<String>::new();
     loop {
         let mut errors = Vec::new();
         for name in std::mem::take(&mut deleted) {
-            if let Err(error) = disallow(&context, &name).await {
+            if let Err(error) = disallow_namespace(&context, &name).await {
                 errors.push(error);
                 deleted.insert(name);
             }
@@ -51,28 +52,28 @@ pub(super) async fn protect_namespaces(context: Context) {
             let name = namespace.name_any();
             if labels::get(&namespace.metadata, labels::INJECTION) == Some(labels::PROTECT)
                 && namespace.metadata.deletion_timestamp.is_none()
-                && context.stores.members.get(&name, MEMBER).is_none()
+                && context.cache.members.get(&name, DEFAULT_MEMBER).is_none()
             {
                 deleted.remove(&name);
                 errors.extend(protect(&context, &namespace).await.err());
             }
         }
-        let of_namespaces = news(&mut touched, |touch| {
-            if let Touch::Gone(namespace) = touch {
+        let namespace_changed = wait_for_change(&mut namespace_events, |event| {
+            if let WatchEvent::Deleted(namespace) = event {
                 deleted.insert(namespace.name_any());
             }
             true
         });
         tokio::select! {
-            () = of_namespaces => {}
-            () = news(&mut members, |touch| matches!(touch, Touch::Gone(_))) => {}
-            () = tokio::time::sleep(report(&errors)) => {}
+            () = namespace_changed => {}
+            () = wait_for_change(&mut members, |event| matches!(event, WatchEvent::Deleted(_))) => {}
+            () = tokio::time::sleep(log_errors_and_next_delay(&errors)) => {}
         }
     }
 }
 
 /// Logs the errors of a pass and returns the delay before the next pass.
-fn report(errors: &[Error]) -> Duration {
+fn log_errors_and_next_delay(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
     }
@@ -84,30 +85,32 @@ fn report(errors: &[Error]) -> Duration {
 }
 
 async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) -> Result<(), Error> {
-    let (own, name) = (&context.arguments.namespace, namespace.name_any());
+    let (operator_namespace, name) = (&context.arguments.namespace, namespace.name_any());
     // Read the group from the API server, because the cache may not show the update for the
     // previous namespace yet.
-    let named = ListParams::default().fields(&format!("metadata.name={GROUP}"));
-    let listed = groups(context).list(&named).await;
-    let plan = Plan {
+    let by_name = ListParams::default().fields(&format!("metadata.name={DEFAULT_GROUP}"));
+    let listed = groups_api(context).list(&by_name).await;
+    let plan = ProtectionPlan {
         group: GroupName {
-            namespace: own.clone(),
-            name: GROUP.to_owned(),
+            namespace: operator_namespace.clone(),
+            name: DEFAULT_GROUP.to_owned(),
         },
         existing: listed
-            .doing(|| format!("read group {own}/{GROUP}"))?
+            .api_context(|| format!("read group {operator_namespace}/{DEFAULT_GROUP}"))?
             .items
             .pop(),
         placement: protection::default_placement(context.arguments.node_agents == Switch::Enabled),
-        operator_namespace: own.clone(),
+        operator_namespace: operator_namespace.clone(),
     };
-    let members = context.stores.members.within(&name);
+    let members = context.cache.members.in_namespace(&name);
     let mut problems = plan.check(&namespace.metadata, members.iter().map(AsRef::as_ref));
     if plan.existing.is_none() {
         let classes = Api::<StorageClass>::all(context.client.clone());
         let classes = classes.list(&ListParams::default()).await;
         problems.extend(protection::check_storage(
-            &classes.doing(|| "list StorageClasses".to_owned())?.items,
+            &classes
+                .api_context(|| "list StorageClasses".to_owned())?
+                .items,
         ));
     }
     if !problems.is_empty() {
@@ -126,12 +129,17 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
         runtime::entropy::fill(&mut random);
         let [group, association] = plan.group_resources(&names, random);
         // An earlier attempt may have created only the SecurityAssociation.
-        if context.stores.associations.get(own, GROUP).is_none() {
+        if context
+            .cache
+            .associations
+            .get(operator_namespace, DEFAULT_GROUP)
+            .is_none()
+        {
             create::<SecurityAssociation>(context, association).await?;
         }
         create::<GetVpnGroup>(context, group).await?;
     }
-    patch_group(context, plan.allow(&names)).await?;
+    patch_group(context, plan.allow_patch(&names)).await?;
     match create::<GroupMember>(context, plan.member(&name)).await {
         // The previous pass created the GroupMember, and the cache does not have it yet.
         Err(Error::Kubernetes {
@@ -144,74 +152,80 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
 
 /// Removes a deleted namespace from `allowedNamespaces`, so that a new namespace with the same name
 /// does not inherit access to the group.
-async fn disallow(context: &Context, namespace: &str) -> Result<(), Error> {
+async fn disallow_namespace(context: &Context, namespace: &str) -> Result<(), Error> {
     let group = context
-        .stores
+        .cache
         .groups
-        .get(&context.arguments.namespace, GROUP);
+        .get(&context.arguments.namespace, DEFAULT_GROUP);
     patch_group(
         context,
-        group.and_then(|it| protection::disallow(&it, namespace)),
+        group.and_then(|it| protection::disallow_patch(&it, namespace)),
     )
     .await
 }
 
-fn groups(context: &Context) -> Api<GetVpnGroup> {
+fn groups_api(context: &Context) -> Api<GetVpnGroup> {
     Api::namespaced(context.client.clone(), &context.arguments.namespace)
 }
 
 async fn patch_group(context: &Context, patch: Option<Value>) -> Result<(), Error> {
     let Some(patch) = patch else { return Ok(()) };
-    let patched = kube_requests::merge(&groups(context), GROUP, patch).await;
+    let patched = kube_requests::merge_patch(&groups_api(context), DEFAULT_GROUP, patch).await;
     patched
         .map(drop)
-        .doing(|| format!("change `allowedNamespaces` of group {GROUP}"))
+        .api_context(|| format!("change `allowedNamespaces` of group {DEFAULT_GROUP}"))
 }
 
-async fn create<K: Namespaced + Serialize>(context: &Context, object: Value) -> Result<(), Error> {
+async fn create<K: NamespacedResource + Serialize>(
+    context: &Context,
+    object: Value,
+) -> Result<(), Error> {
     let kind = K::kind(&());
     let object = serde_json::from_value::<K>(object).map_err(kube::Error::SerdeError);
-    let object = object.doing(|| format!("build a {kind}"))?;
+    let object = object.api_context(|| format!("build a {kind}"))?;
     let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
     let api = Api::<K>::namespaced(context.client.clone(), &namespace);
     let created = api.create(&PostParams::default(), &object).await;
-    created.doing(|| format!("create {kind} {namespace}/{name}"))?;
+    created.api_context(|| format!("create {kind} {namespace}/{name}"))?;
     tracing::info!(%kind, namespace, name, "created a resource for a protected namespace");
     Ok(())
 }
 
 /// Maintains a companion `getvpn-` policy, which admits encrypted traffic, for each NetworkPolicy
 /// in a protected namespace.
-pub(super) async fn keep_transport_policies(context: Context, applier: Applier) {
-    let stores = &context.stores;
+pub(super) async fn reconcile_transport_policies(context: Context, applier: Applier) {
+    let cache = &context.cache;
     // Open the ESP port only if members enforce the NetworkPolicies themselves. Otherwise any
     // encrypted traffic would bypass the policies.
-    let wants_policies = |member: &GroupMember| {
-        protection::is_ours(&member.metadata)
+    let needs_policies = |member: &GroupMember| {
+        protection::is_created_by_protect(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce
     };
-    let (mut members, mut changed) = (stores.members.touched(), changed_in(wants_policies));
+    let (mut members, mut changed) = (cache.members.subscribe(), change_filter(needs_policies));
     loop {
-        let (mut policies, mut errors) = (stores.network_policies.touched(), Vec::new());
-        for member in stores.members.all().iter().filter(|it| wants_policies(it)) {
+        let (mut policies, mut errors) = (cache.network_policies.subscribe(), Vec::new());
+        for member in cache.members.all().iter().filter(|it| needs_policies(it)) {
             let namespace = member.namespace().unwrap_or_default();
-            let own = stores.network_policies.within(&namespace);
-            for wanted in own.iter().filter_map(|it| protection::transport_policy(it)) {
-                let present = stores.network_policies.get(&namespace, &wanted.name_any());
+            let namespace_policies = cache.network_policies.in_namespace(&namespace);
+            for desired in namespace_policies
+                .iter()
+                .filter_map(|it| protection::transport_policy(it))
+            {
+                let existing = cache.network_policies.get(&namespace, &desired.name_any());
                 match applier
-                    .ensure(&wanted, present.as_ref().map(|it| &it.metadata))
+                    .ensure(&desired, existing.as_ref().map(|it| &it.metadata))
                     .await
                 {
                     // Leave a user's NetworkPolicy with the same name untouched.
-                    Ok(_) | Err(Error::Foreign(_)) => {}
+                    Ok(_) | Err(Error::NameConflict(_)) => {}
                     Err(error) => errors.push(error),
                 }
             }
         }
         tokio::select! {
-            () = news(&mut members, |touch| changed(touch) && wants_policies(touch.object())) => {}
-            () = news(&mut policies, |_| true) => tokio::time::sleep(DEBOUNCE).await,
-            () = tokio::time::sleep(report(&errors)) => {}
+            () = wait_for_change(&mut members, |event| changed(event) && needs_policies(event.object())) => {}
+            () = wait_for_change(&mut policies, |_| true) => tokio::time::sleep(DEBOUNCE_INTERVAL).await,
+            () = tokio::time::sleep(log_errors_and_next_delay(&errors)) => {}
         }
     }
 }

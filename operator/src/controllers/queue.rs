@@ -14,21 +14,21 @@ use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::cluster_cache::Stores;
-use crate::kube_requests::Kind;
+use crate::cluster_cache::ClusterCache;
+use crate::kube_requests::StaticResource;
 
 /// The receiving end of a queue.
-pub(super) type Receive<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;
+pub(super) type QueueReceiver<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;
 
 /// A work queue of references to objects of one kind.
 ///
 /// Every receiver gets every reference. The controller deduplicates them, so the backlog is bounded
 /// by the number of objects that change at the same time.
-pub(super) struct Queue<K: Kind> {
+pub(super) struct WorkQueue<K: StaticResource> {
     senders: Mutex<Vec<UnboundedSender<ObjectRef<K>>>>,
 }
 
-impl<K: Kind> Default for Queue<K> {
+impl<K: StaticResource> Default for WorkQueue<K> {
     fn default() -> Self {
         Self {
             senders: Mutex::default(),
@@ -36,7 +36,7 @@ impl<K: Kind> Default for Queue<K> {
     }
 }
 
-impl<K: Kind> Queue<K> {
+impl<K: StaticResource> WorkQueue<K> {
     /// Enqueues an object for reconciliation.
     pub(super) fn push(&self, namespace: &str, name: &str) {
         let reference = ObjectRef::new(name).within(namespace);
@@ -52,7 +52,7 @@ impl<K: Kind> Queue<K> {
     }
 
     /// Returns a new receiver of all references pushed from now on.
-    pub(super) fn receive(&self) -> Receive<K> {
+    pub(super) fn subscribe(&self) -> QueueReceiver<K> {
         let (sender, receiver) = unbounded_channel();
         lock(&self.senders).push(sender);
         Box::pin(futures::stream::unfold(
@@ -63,51 +63,51 @@ impl<K: Kind> Queue<K> {
 }
 
 /// Minimum time for which pod changes are batched. A group's members are recounted once per batch.
-const GATHERED: Duration = Duration::from_millis(500);
+const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
 /// Batching time per watched pod. A recount visits every pod, so large clusters batch for longer:
 /// 20 seconds with 5,000 pods.
-const GATHERED_PER_POD: Duration = Duration::from_millis(4);
+const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.
-type Names = BTreeSet<(String, String)>;
+type NamespacedNames = BTreeSet<(String, String)>;
 
 /// The GroupMembers whose pods have changed, and their groups.
 #[derive(Default)]
-pub(super) struct Census {
-    pending: Mutex<(Names, Names)>,
-    called: Notify,
+pub(super) struct PendingRecounts {
+    pending: Mutex<(NamespacedNames, NamespacedNames)>,
+    notify: Notify,
 }
 
-impl Census {
+impl PendingRecounts {
     /// Schedules a recount of the pods of `member` and of its group.
-    pub(super) fn call(&self, member: &GroupMember) {
+    pub(super) fn schedule(&self, member: &GroupMember) {
         let (members, groups) = &mut *lock(&self.pending);
-        let group = GroupKey::of_member(member);
+        let group = GroupKey::from_member(member);
         members.insert((member.namespace().unwrap_or_default(), member.name_any()));
         groups.insert((group.namespace.to_owned(), group.name.to_owned()));
-        self.called.notify_one();
+        self.notify.notify_one();
     }
 }
 
 /// The work queues of the three controllers.
 #[derive(Default)]
-pub(super) struct Queues {
-    pub(super) census: Census,
-    pub(super) groups: Queue<GetVpnGroup>,
-    pub(super) associations: Queue<SecurityAssociation>,
-    pub(super) members: Queue<GroupMember>,
+pub(super) struct WorkQueues {
+    pub(super) recounts: PendingRecounts,
+    pub(super) groups: WorkQueue<GetVpnGroup>,
+    pub(super) associations: WorkQueue<SecurityAssociation>,
+    pub(super) members: WorkQueue<GroupMember>,
 }
 
-impl Queues {
+impl WorkQueues {
     /// Enqueues the pending recounts in batches. Never returns. `pod_count` returns the total
     /// number of watched pods.
-    pub(super) async fn count_members(&self, pods: impl Fn() -> usize) {
+    pub(super) async fn run_recounts(&self, pod_count: impl Fn() -> usize) {
         loop {
-            self.census.called.notified().await;
-            let pods = u32::try_from(pods()).unwrap_or(u32::MAX);
-            tokio::time::sleep(GATHERED.max(GATHERED_PER_POD * pods)).await;
-            let (members, groups) = std::mem::take(&mut *lock(&self.census.pending));
+            self.recounts.notify.notified().await;
+            let pod_count = u32::try_from(pod_count()).unwrap_or(u32::MAX);
+            tokio::time::sleep(MIN_RECOUNT_DELAY.max(RECOUNT_DELAY_PER_POD * pod_count)).await;
+            let (members, groups) = std::mem::take(&mut *lock(&self.recounts.pending));
             for (namespace, member) in members {
                 self.members.push(&namespace, &member);
             }
@@ -118,10 +118,10 @@ impl Queues {
     }
 
     /// Enqueues every GetVpnGroup, SecurityAssociation and GroupMember.
-    pub(super) fn everything(&self, stores: &Stores) {
-        self.groups.push_all(stores.groups.all());
-        self.associations.push_all(stores.associations.all());
-        self.members.push_all(stores.members.all());
+    pub(super) fn enqueue_all(&self, cache: &ClusterCache) {
+        self.groups.push_all(cache.groups.all());
+        self.associations.push_all(cache.associations.all());
+        self.members.push_all(cache.members.all());
     }
 }
 
@@ -132,18 +132,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_group_is_counted_once_for_all_its_pods_that_change_together() {
-        let queues = std::sync::Arc::new(Queues::default());
-        let mut groups = queues.groups.receive();
+    async fn batches_pod_changes_into_one_recount_per_group() {
+        let queues = std::sync::Arc::new(WorkQueues::default());
+        let mut groups = queues.groups.subscribe();
         let counting = queues.clone();
-        tokio::spawn(async move { counting.count_members(|| 4).await });
+        tokio::spawn(async move { counting.run_recounts(|| 4).await });
         for group in ["voice", "voice", "data", "voice"] {
             let spec = serde_json::json!({ "groupRef": { "name": group } });
             let spec = serde_json::from_value(spec).expect("a spec");
-            queues.census.call(&GroupMember::new("all", spec));
+            queues.recounts.schedule(&GroupMember::new("all", spec));
         }
         let mut counted = Vec::new();
-        while let Ok(Some(group)) = tokio::time::timeout(GATHERED * 4, groups.next()).await {
+        while let Ok(Some(group)) = tokio::time::timeout(MIN_RECOUNT_DELAY * 4, groups.next()).await
+        {
             counted.push(group.name);
         }
         assert_eq!(counted, ["data", "voice"]);

@@ -8,44 +8,49 @@ use kube::ResourceExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::shared_state::Worker;
+use super::shared_state::ControllerState;
 use super::{group, member};
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 
 const PODS: &str = "/api/v1/namespaces/wan/pods";
 
 /// Reconciles every GroupMember once, as after a change to their group. Returns the number of pod
 /// list requests and the number of writes. Lists caused by expiry of the two-second cache are not
 /// counted.
-async fn look_at_all(server: &ApiServer, worker: &Arc<Worker>, count: usize) -> (usize, usize) {
-    server.requests();
-    let begun = runtime::clock::now();
+async fn reconcile_all_members(
+    server: &FakeApiServer,
+    state: &Arc<ControllerState>,
+    count: usize,
+) -> (usize, usize) {
+    server.take_requests();
+    let started = runtime::clock::now();
     for number in 0..count {
-        let path = path(number);
+        let path = member_path(number);
         let object = server.get(&path).expect("a GroupMember");
         let object: GroupMember = serde_json::from_value(object).expect("a GroupMember");
-        member::reconcile(Arc::new(object), worker.clone())
+        member::reconcile(Arc::new(object), state.clone())
             .await
             .expect("reconcile succeeds");
     }
-    let requests = server.requests();
-    let of = |start: &str| {
+    let requests = server.take_requests();
+    let count_requests = |start: &str| {
         let mut requests = requests.iter();
         requests.by_ref().filter(|it| it.starts_with(start)).count()
     };
-    let seconds = usize::try_from(begun.elapsed().as_secs()).expect("elapsed seconds fit in usize");
-    let questions = of(&format!("GET {PODS}")).saturating_sub(seconds);
-    (questions, of("PATCH"))
+    let seconds =
+        usize::try_from(started.elapsed().as_secs()).expect("elapsed seconds fit in usize");
+    let list_requests = count_requests(&format!("GET {PODS}")).saturating_sub(seconds);
+    (list_requests, count_requests("PATCH"))
 }
 
-fn path(number: usize) -> String {
+fn member_path(number: usize) -> String {
     format!("/apis/getvpn.dev/v1alpha1/namespaces/wan/groupmembers/m-{number}")
 }
 
 #[tokio::test]
-async fn members_of_a_group_ask_together_and_write_only_what_changed() {
+async fn members_share_pod_lists_and_write_only_changes() {
     for count in [1, 10, 100] {
-        let server = ApiServer::default();
+        let server = FakeApiServer::default();
         for number in 0..count {
             let object = json!({
                 "apiVersion": "getvpn.dev/v1alpha1",
@@ -56,30 +61,30 @@ async fn members_of_a_group_ask_together_and_write_only_what_changed() {
                     "podSelector": { "matchLabels": { "app": format!("a-{number}") } },
                 },
             });
-            server.put(&path(number), object);
+            server.put(&member_path(number), object);
         }
         let mut tasks = JoinSet::new();
-        let worker = group::tests::worker(&server, &mut tasks).await;
-        let (questions, writes) = look_at_all(&server, &worker, count).await;
+        let state = group::tests::start_controller_state(&server, &mut tasks).await;
+        let (list_requests, writes) = reconcile_all_members(&server, &state, count).await;
         assert!(
-            questions <= 4,
-            "{questions} list requests for {count} members"
+            list_requests <= 4,
+            "{list_requests} list requests for {count} members"
         );
         assert_eq!(writes, count);
-        let context = &worker.context;
-        let judged = || context.judgements.within(&context.stores, "wan");
-        let judgement = judged();
-        let (questions, writes) = look_at_all(&server, &worker, count).await;
+        let context = &state.context;
+        let validate = || context.validations.for_namespace(&context.cache, "wan");
+        let first_validation = validate();
+        let (list_requests, writes) = reconcile_all_members(&server, &state, count).await;
         assert!(
-            questions <= 4,
-            "{questions} list requests for {count} members"
+            list_requests <= 4,
+            "{list_requests} list requests for {count} members"
         );
         assert_eq!(writes, 0, "nothing changed");
         assert!(
-            Arc::ptr_eq(&judgement, &judged()),
+            Arc::ptr_eq(&first_validation, &validate()),
             "the validation result is reused"
         );
-        assert_eq!(worker.context.stores.members.all().len(), count);
-        assert_eq!(worker.context.stores.members.all()[0].name_any(), "m-0");
+        assert_eq!(state.context.cache.members.all().len(), count);
+        assert_eq!(state.context.cache.members.all()[0].name_any(), "m-0");
     }
 }

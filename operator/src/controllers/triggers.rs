@@ -5,99 +5,111 @@ use std::sync::Arc;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_member::pods::concerned;
+use operator_core::group_member::pods::group_members_for_pod;
 use operator_core::labels;
-use operator_core::selection::Selectors;
+use operator_core::selection::SelectorIndex;
 use operator_core::sharing::GroupKey;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 
-use super::queue::Queues;
-use crate::cluster_cache::Stores;
+use super::queue::WorkQueues;
+use crate::cluster_cache::ClusterCache;
 use crate::context::Context;
-use crate::kube_requests::Kind;
+use crate::kube_requests::StaticResource;
 use crate::node_agents::is_agent;
-use crate::node_agents::running_pods::is_on_node;
+use crate::node_agents::running_pods::has_node_placement;
 use crate::sharing;
-use crate::watch_store::{self, Objects, Touch};
+use crate::watch_store::{self, WatchEvent, WatchStore};
 
 /// Spawns the watch event listeners on `tasks`.
-pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet<()>) {
-    let stores = &context.stores;
-    let mut listeners = Listeners {
-        stores,
+pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut JoinSet<()>) {
+    let cache = &context.cache;
+    let mut listeners = TriggerSpawner {
+        stores: cache,
         queues,
         tasks,
     };
-    listeners.users(&stores.groups, |queues, stores, group| {
+    listeners.watch_user_resource(&cache.groups, |queues, cache, group| {
         let namespace = group.namespace().unwrap_or_default();
         // Enqueue all groups in the namespace, because they can share key servers and CAs, and
         // their group IDs can conflict.
-        queues.groups.push_all(stores.groups.within(&namespace));
-        related(queues, stores, &namespace, |_| true);
+        queues
+            .groups
+            .push_all(cache.groups.in_namespace(&namespace));
+        enqueue_dependents(queues, cache, &namespace, |_| true);
     });
-    listeners.users(&stores.associations, |queues, stores, association| {
+    listeners.watch_user_resource(&cache.associations, |queues, cache, association| {
         let namespace = association.namespace().unwrap_or_default();
         let group = &association.spec.group_ref.name;
         queues.groups.push(&namespace, group);
-        related(queues, stores, &namespace, |other| other == group);
+        enqueue_dependents(queues, cache, &namespace, |other| other == group);
     });
-    listeners.users(&stores.members, |queues, _, member| {
+    listeners.watch_user_resource(&cache.members, |queues, _, member| {
         let namespace = member.namespace().unwrap_or_default();
         queues.members.push(&namespace, &member.name_any());
-        let group = GroupKey::of_member(member);
+        let group = GroupKey::from_member(member);
         queues.groups.push(group.namespace, group.name);
     });
     // A group's `Migrated` condition aggregates those of its GroupMembers.
-    let mut changed = watch_store::changed_in(|it: &GroupMember| it.migration().map(|it| it.from));
-    listeners.listen(stores.members.touched(), move |queues, _, touch| {
-        if changed(&touch) && touch.object().migration().is_some() {
-            let group = GroupKey::of_member(touch.object());
+    let mut changed =
+        watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
+    listeners.listen(cache.members.subscribe(), move |queues, _, event| {
+        if changed(&event) && event.object().migration().is_some() {
+            let group = GroupKey::from_member(event.object());
             queues.groups.push(group.namespace, group.name);
         }
     });
-    listeners.listen(stores.pods.touched(), |queues, stores, touch| {
-        pod(queues, stores, touch.object());
+    listeners.listen(cache.pods.subscribe(), |queues, cache, event| {
+        enqueue_for_pod(queues, cache, event.object());
     });
-    if let Some(namespaces) = &stores.namespaces {
+    if let Some(namespaces) = &cache.namespaces {
         // Namespace labels control sidecar injection and which groups allow the namespace.
-        listeners.listen(namespaces.touched(), |queues, stores, touch| {
-            let namespace = touch.object().name_any();
-            queues.members.push_all(stores.members.within(&namespace));
-            let groups = stores.groups.all().into_iter();
+        listeners.listen(namespaces.subscribe(), |queues, cache, event| {
+            let namespace = event.object().name_any();
+            queues
+                .members
+                .push_all(cache.members.in_namespace(&namespace));
+            let groups = cache.groups.all().into_iter();
             let shared = groups.filter(|group| group.spec.allowed_namespaces.is_some());
             queues.groups.push_all(shared);
         });
     }
-    listeners.owned(&stores.sets);
-    listeners.owned(&stores.owned.services);
-    listeners.owned(&stores.owned.config_maps);
-    listeners.owned(&stores.owned.service_accounts);
-    listeners.owned(&stores.owned.disruption_budgets);
-    listeners.owned(&stores.owned.network_policies);
+    listeners.watch_owned(&cache.stateful_sets);
+    listeners.watch_owned(&cache.owned.services);
+    listeners.watch_owned(&cache.owned.config_maps);
+    listeners.watch_owned(&cache.owned.service_accounts);
+    listeners.watch_owned(&cache.owned.disruption_budgets);
+    listeners.watch_owned(&cache.owned.network_policies);
     listeners.listen(
-        context.reports.changes(),
-        |queues, stores, (namespace, name)| {
-            if let Some(object) = stores.pods.get(&namespace, &name) {
-                pod(queues, stores, &object);
+        context.reports.subscribe(),
+        |queues, cache, (namespace, name)| {
+            if let Some(object) = cache.pods.get(&namespace, &name) {
+                enqueue_for_pod(queues, cache, &object);
             }
         },
     );
-    let (counting, pods) = (queues.clone(), stores.pods.clone());
-    tasks.spawn(async move { counting.count_members(|| pods.count()).await });
+    let (recount_queues, pods) = (queues.clone(), cache.pods.clone());
+    tasks.spawn(async move { recount_queues.run_recounts(|| pods.count()).await });
 }
 
 /// Enqueues the SecurityAssociations and GroupMembers that reference a matching group in
 /// `namespace`.
-fn related(queues: &Queues, stores: &Stores, namespace: &str, group: impl Fn(&str) -> bool) {
-    let mut associations = stores.associations.within(namespace);
-    associations.retain(|association| group(&association.spec.group_ref.name));
+fn enqueue_dependents(
+    queues: &WorkQueues,
+    cache: &ClusterCache,
+    namespace: &str,
+    matches_group: impl Fn(&str) -> bool,
+) {
+    let mut associations = cache.associations.in_namespace(namespace);
+    associations.retain(|association| matches_group(&association.spec.group_ref.name));
     queues.associations.push_all(associations);
-    let members = sharing::members_of(stores, |key| key.namespace == namespace && group(key.name));
+    let members = sharing::members_referencing(cache, |key| {
+        key.namespace == namespace && matches_group(key.name)
+    });
     queues.members.push_all(members);
 }
 
-fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
+fn enqueue_for_pod(queues: &WorkQueues, cache: &ClusterCache, pod: &Pod) {
     let namespace = pod.namespace().unwrap_or_default();
     let role = labels::role(&pod.metadata);
     if role == Some(labels::KEY_SERVER)
@@ -107,51 +119,59 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
     }
     // Pods with `placement: Node` may have been waiting for this node agent.
     if is_agent(pod) {
-        let all = stores.members.all().into_iter();
-        queues.members.push_all(all.filter(|it| is_on_node(it)));
+        let all = cache.members.all().into_iter();
+        queues
+            .members
+            .push_all(all.filter(|it| has_node_placement(it)));
     }
     // An outsider pod has no membership labels, so enqueue every GroupMember that might select it.
     if role == Some(labels::OUTSIDER) {
-        queues.members.push_all(stores.members.within(&namespace));
+        queues
+            .members
+            .push_all(cache.members.in_namespace(&namespace));
     }
     if role == Some(labels::MEMBER) {
-        let all = stores.members.within(&namespace);
-        let all = Selectors::new(all.iter().map(AsRef::as_ref));
-        for member in concerned(pod, &all) {
-            queues.census.call(member);
+        let all = cache.members.in_namespace(&namespace);
+        let all = SelectorIndex::new(all.iter().map(AsRef::as_ref));
+        for member in group_members_for_pod(pod, &all) {
+            queues.recounts.schedule(member);
         }
     }
 }
 
 /// Hashes the fields that users and finalizers change, ignoring the status.
-fn mark<K: Kind>(object: &K) -> u64 {
+fn spec_hash<K: StaticResource>(object: &K) -> u64 {
     let meta = object.meta();
-    let written = (meta.generation, &meta.annotations, &meta.finalizers);
-    watch_store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
+    let user_fields = (meta.generation, &meta.annotations, &meta.finalizers);
+    watch_store::hash((&meta.uid, user_fields, meta.deletion_timestamp.is_some()))
 }
 
-struct Listeners<'a> {
-    stores: &'a Stores,
-    queues: &'a Arc<Queues>,
+struct TriggerSpawner<'a> {
+    stores: &'a ClusterCache,
+    queues: &'a Arc<WorkQueues>,
     tasks: &'a mut JoinSet<()>,
 }
 
-impl Listeners<'_> {
+impl TriggerSpawner<'_> {
     /// Calls `handler` when a user resource changes or is deleted. Status updates come from the
     /// operator itself and are ignored.
-    fn users<K: Kind>(&mut self, objects: &Objects<K>, act: fn(&Queues, &Stores, &K)) {
-        let mut changed = watch_store::changed_in(mark::<K>);
-        self.listen(objects.touched(), move |queues, stores, touch| {
-            if changed(&touch) || matches!(touch, Touch::Gone(_)) {
-                act(queues, stores, touch.object());
+    fn watch_user_resource<K: StaticResource>(
+        &mut self,
+        objects: &WatchStore<K>,
+        handler: fn(&WorkQueues, &ClusterCache, &K),
+    ) {
+        let mut changed = watch_store::change_filter(spec_hash::<K>);
+        self.listen(objects.subscribe(), move |queues, cache, event| {
+            if changed(&event) || matches!(event, WatchEvent::Deleted(_)) {
+                handler(queues, cache, event.object());
             }
         });
     }
 
     /// Enqueues the owning group whenever one of the operator's own objects changes.
-    fn owned<K: Kind>(&mut self, objects: &Objects<K>) {
-        self.listen(objects.touched(), |queues, _, touch| {
-            let meta = touch.object().meta();
+    fn watch_owned<K: StaticResource>(&mut self, objects: &WatchStore<K>) {
+        self.listen(objects.subscribe(), |queues, _, event| {
+            let meta = event.object().meta();
             let group = labels::get(meta, labels::GROUP);
             if let (Some(namespace), Some(group)) = (&meta.namespace, group) {
                 queues.groups.push(namespace, group);
@@ -164,13 +184,14 @@ impl Listeners<'_> {
     fn listen<T: Clone + Send + 'static>(
         &mut self,
         receiver: Receiver<T>,
-        mut act: impl FnMut(&Queues, &Stores, T) + Send + 'static,
+        mut handler: impl FnMut(&WorkQueues, &ClusterCache, T) + Send + 'static,
     ) {
-        let (stores, queues) = (self.stores.clone(), self.queues.clone());
-        let heard = move |received| match received {
-            Some(received) => act(&queues, &stores, received),
-            None => queues.everything(&stores),
+        let (cache, queues) = (self.stores.clone(), self.queues.clone());
+        let on_event = move |received| match received {
+            Some(received) => handler(&queues, &cache, received),
+            None => queues.enqueue_all(&cache),
         };
-        self.tasks.spawn(watch_store::listen(receiver, heard));
+        self.tasks
+            .spawn(watch_store::for_each_event(receiver, on_event));
     }
 }

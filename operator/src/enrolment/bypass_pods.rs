@@ -11,110 +11,118 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
-use operator_core::bypass_pods::{Labels, Question, questions};
-use operator_core::group_member::pods::{addresses, has_ended};
+use operator_core::bypass_pods::{Labels, PodQuery, pod_queries};
+use operator_core::group_member::pods::{addresses, is_finished};
 use runtime::lock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-use super::changes::{Changes, TOGETHER, pod_changes};
+use super::changes::{ChangeNotifier, DEBOUNCE_INTERVAL, pod_change_filter};
 use crate::context::Context;
 use crate::sharing;
-use crate::watch_store::{self, Objects};
+use crate::watch_store::{self, WatchStore};
 
 /// The pod watches for all `bypassPods` selectors. Clones share the same watches.
 #[derive(Clone, Default)]
-pub struct BypassPods(Arc<Mutex<HashMap<Question, Watch>>>);
+pub struct BypassPodWatches(Arc<Mutex<HashMap<PodQuery, SelectorWatch>>>);
 
-struct Watch {
-    pods: Objects<Pod>,
+struct SelectorWatch {
+    pods: WatchStore<Pod>,
     /// Namespaces whose GroupMembers use this selector.
-    askers: Arc<Mutex<BTreeSet<String>>>,
+    subscribers: Arc<Mutex<BTreeSet<String>>>,
     /// The watch tasks, which are aborted when this value is dropped.
     _tasks: JoinSet<()>,
 }
 
-impl BypassPods {
+impl BypassPodWatches {
     /// Spawns a task on `tasks` that maintains a watch for each `bypassPods` selector.
-    pub fn follow(context: &Context, changes: &Changes, tasks: &mut JoinSet<()>) -> Self {
-        let found = Self::default();
-        tasks.spawn(keep(context.clone(), changes.clone(), found.clone()));
-        found
+    pub fn start(context: &Context, changes: &ChangeNotifier, tasks: &mut JoinSet<()>) -> Self {
+        let bypass_pods = Self::default();
+        tasks.spawn(maintain_watches(
+            context.clone(),
+            changes.clone(),
+            bypass_pods.clone(),
+        ));
+        bypass_pods
     }
 
     /// Returns the pod addresses for each entry of a GroupMember's `bypassPods`, in order, or
     /// `None` until all watches have synced. `node_addresses` returns the additional addresses of a
     /// host-network pod's node.
-    pub(super) fn ends(
+    pub(super) fn peer_addresses(
         &self,
         context: &Context,
         member: &GroupMember,
-        of_node: &dyn Fn(&str) -> Vec<IpAddr>,
+        node_addresses: &dyn Fn(&str) -> Vec<IpAddr>,
     ) -> Option<Vec<Vec<IpAddr>>> {
-        let namespaces = namespaces(context)?;
+        let namespaces = readable_namespaces(context)?;
         let watches = lock(&self.0);
-        let own = member.namespace().unwrap_or_default();
+        let member_namespace = member.namespace().unwrap_or_default();
         let flows = member.spec.bypass_pods.iter();
-        let ends = flows.map(|flow| {
-            let mut found = Vec::new();
-            for question in questions(flow, &own, borrowed(&namespaces)) {
-                let pods = &watches.get(&question)?.pods;
-                if !pods.answered() {
+        let per_flow = flows.map(|flow| {
+            let mut peer_ips = Vec::new();
+            for query in pod_queries(flow, &member_namespace, borrow_namespaces(&namespaces)) {
+                let pods = &watches.get(&query)?.pods;
+                if !pods.has_synced() {
                     return None;
                 }
-                for pod in pods.all().iter().filter(|pod| !has_ended(pod)) {
-                    found.extend(addresses(pod));
+                for pod in pods.all().iter().filter(|pod| !is_finished(pod)) {
+                    peer_ips.extend(addresses(pod));
                     let on_host = pod.spec.iter().filter(|it| it.host_network == Some(true));
-                    found.extend(
+                    peer_ips.extend(
                         on_host
                             .filter_map(|it| it.node_name.as_deref())
-                            .flat_map(of_node),
+                            .flat_map(node_addresses),
                     );
                 }
             }
-            Some(found)
+            Some(peer_ips)
         });
-        ends.collect()
+        per_flow.collect()
     }
 
     /// Starts and stops watches so that there is exactly one for each query in `desired`.
-    fn ask(
+    fn sync_watches(
         &self,
-        wanted: BTreeMap<Question, BTreeSet<String>>,
+        desired: BTreeMap<PodQuery, BTreeSet<String>>,
         client: &Client,
-        changes: &Changes,
+        changes: &ChangeNotifier,
     ) {
         let mut watches = lock(&self.0);
-        watches.retain(|question, _| wanted.contains_key(question));
-        for (question, namespaces) in wanted {
-            match watches.get(&question) {
-                Some(watch) => *lock(&watch.askers) = namespaces,
+        watches.retain(|query, _| desired.contains_key(query));
+        for (query, namespaces) in desired {
+            match watches.get(&query) {
+                Some(watch) => *lock(&watch.subscribers) = namespaces,
                 None => {
-                    let watch = Watch::start(&question, namespaces, client, changes);
-                    watches.insert(question, watch);
+                    let watch = SelectorWatch::start(&query, namespaces, client, changes);
+                    watches.insert(query, watch);
                 }
             }
         }
     }
 }
 
-impl Watch {
+impl SelectorWatch {
     fn start(
-        question: &Question,
-        askers: BTreeSet<String>,
+        query: &PodQuery,
+        subscribers: BTreeSet<String>,
         client: &Client,
-        changes: &Changes,
+        changes: &ChangeNotifier,
     ) -> Self {
         let mut tasks = JoinSet::new();
-        let config = watcher::Config::default().labels(&question.selector);
-        let scope = [Some(question.namespace.clone())];
-        let pods: Objects<Pod> = watch_store::watch(client, &scope, &config, &mut tasks);
-        let askers = Arc::new(Mutex::new(askers));
-        tasks.spawn(tell(pods.clone(), Arc::clone(&askers), changes.clone()));
+        let config = watcher::Config::default().labels(&query.selector);
+        let scope = [Some(query.namespace.clone())];
+        let pods: WatchStore<Pod> = watch_store::watch(client, &scope, &config, &mut tasks);
+        let subscribers = Arc::new(Mutex::new(subscribers));
+        tasks.spawn(notify_subscribers(
+            pods.clone(),
+            Arc::clone(&subscribers),
+            changes.clone(),
+        ));
         Self {
             pods,
-            askers,
+            subscribers,
             _tasks: tasks,
         }
     }
@@ -122,84 +130,96 @@ impl Watch {
 
 /// Wakes the members in the `subscribers` namespaces after the initial pod list and after each
 /// relevant pod change.
-async fn tell(pods: Objects<Pod>, askers: Arc<Mutex<BTreeSet<String>>>, changes: Changes) {
-    let (mut touched, mut changed) = (pods.touched(), pod_changes());
-    pods.ready().await;
+async fn notify_subscribers(
+    pods: WatchStore<Pod>,
+    subscribers: Arc<Mutex<BTreeSet<String>>>,
+    changes: ChangeNotifier,
+) {
+    let (mut events, mut changed) = (pods.subscribe(), pod_change_filter());
+    pods.wait_until_synced().await;
     loop {
-        for namespace in lock(&askers).iter() {
-            changes.touch(Some(namespace));
+        for namespace in lock(&subscribers).iter() {
+            changes.notify_settings_changed(Some(namespace));
         }
-        watch_store::news(&mut touched, &mut changed).await;
+        watch_store::wait_for_change(&mut events, &mut changed).await;
     }
 }
 
-async fn keep(context: Context, changes: Changes, found: BypassPods) {
-    let stores = &context.stores;
-    let mut members = stores.members.touched();
-    let mut others = stores.namespaces.as_ref().map(Objects::touched);
-    stores.members.ready().await;
-    if let Some(namespaces) = &stores.namespaces {
-        namespaces.ready().await;
+async fn maintain_watches(
+    context: Context,
+    changes: ChangeNotifier,
+    bypass_pods: BypassPodWatches,
+) {
+    let cache = &context.cache;
+    let mut members = cache.members.subscribe();
+    let mut namespace_events = cache.namespaces.as_ref().map(WatchStore::subscribe);
+    cache.members.wait_until_synced().await;
+    if let Some(namespaces) = &cache.namespaces {
+        namespaces.wait_until_synced().await;
     }
     loop {
-        found.ask(wanted(&context), &context.client, &changes);
-        let others = async {
-            match &mut others {
-                Some(others) => next(others).await,
+        bypass_pods.sync_watches(desired_queries(&context), &context.client, &changes);
+        let namespace_events = async {
+            match &mut namespace_events {
+                Some(namespace_events) => wait_for_event(namespace_events).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = next(&mut members) => {}
-            () = others => {}
+            () = wait_for_event(&mut members) => {}
+            () = namespace_events => {}
         }
-        tokio::time::sleep(TOGETHER).await;
+        tokio::time::sleep(DEBOUNCE_INTERVAL).await;
     }
 }
 
 /// Waits for the next event and drains any further events. A lagged receiver counts as an event.
-async fn next<T: Clone>(news: &mut Receiver<T>) {
-    if matches!(news.recv().await, Err(RecvError::Closed)) {
+async fn wait_for_event<T: Clone>(receiver: &mut Receiver<T>) {
+    if matches!(receiver.recv().await, Err(RecvError::Closed)) {
         // The channel closes only when the process is shutting down.
         std::future::pending::<()>().await;
     }
-    while news.try_recv().is_ok() {}
+    while receiver.try_recv().is_ok() {}
 }
 
 /// Returns all pod queries, each with the namespaces of the GroupMembers that need it.
-fn wanted(context: &Context) -> BTreeMap<Question, BTreeSet<String>> {
-    let mut wanted: BTreeMap<Question, BTreeSet<String>> = BTreeMap::new();
-    let members = context.stores.members.all();
-    let asking = members
+fn desired_queries(context: &Context) -> BTreeMap<PodQuery, BTreeSet<String>> {
+    let mut desired: BTreeMap<PodQuery, BTreeSet<String>> = BTreeMap::new();
+    let members = context.cache.members.all();
+    let with_bypass = members
         .iter()
         .filter(|member| !member.spec.bypass_pods.is_empty());
-    let mut known = None;
-    for member in asking {
-        let namespaces = known.get_or_insert_with(|| namespaces(context).unwrap_or_default());
-        let own = member.namespace().unwrap_or_default();
+    let mut cached_namespaces = None;
+    for member in with_bypass {
+        let namespaces = cached_namespaces
+            .get_or_insert_with(|| readable_namespaces(context).unwrap_or_default());
+        let member_namespace = member.namespace().unwrap_or_default();
         for flow in &member.spec.bypass_pods {
-            for question in questions(flow, &own, borrowed(namespaces)) {
-                wanted.entry(question).or_default().insert(own.clone());
+            for query in pod_queries(flow, &member_namespace, borrow_namespaces(namespaces)) {
+                desired
+                    .entry(query)
+                    .or_default()
+                    .insert(member_namespace.clone());
             }
         }
     }
-    wanted
+    desired
 }
 
 /// Returns the namespaces whose pods the operator may read, with their labels, or `None` before the
 /// initial list. If the operator is limited to specific namespaces, only their names are known.
-fn namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
-    let Some(namespaces) = &context.stores.namespaces else {
+fn readable_namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
+    let Some(namespaces) = &context.cache.namespaces else {
         let names = context.arguments.watch_namespaces.iter();
-        let labels = |name| sharing::namespace_labels(&context.stores, name);
+        let labels = |name| sharing::namespace_labels(&context.cache, name);
         return Some(names.map(|name| (name.clone(), labels(name))).collect());
     };
     let all = namespaces.all().into_iter();
     let named = all.map(|namespace| (namespace.name_any(), namespace.labels().clone()));
-    namespaces.answered().then(|| named.collect())
+    namespaces.has_synced().then(|| named.collect())
 }
 
-fn borrowed(namespaces: &[(String, Labels)]) -> impl Iterator<Item = (&str, &Labels)> {
+fn borrow_namespaces(namespaces: &[(String, Labels)]) -> impl Iterator<Item = (&str, &Labels)> {
     let all = namespaces.iter();
     all.map(|(name, labels)| (name.as_str(), labels))
 }
@@ -213,7 +233,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::sync::Semaphore;
 
-    use super::super::changes::Scope;
+    use super::super::changes::ChangeScope;
     use super::*;
     use crate::cli::Arguments;
     use crate::metrics::Metrics;
@@ -227,7 +247,7 @@ mod tests {
 
     /// Simulates an API server with one GroupMember and the pod that it selects. The pod list
     /// blocks until `list_gate` has a permit.
-    async fn answer(uri: Uri, told: Arc<Semaphore>) -> Json<Value> {
+    async fn handle_request(uri: Uri, list_gate: Arc<Semaphore>) -> Json<Value> {
         let query = uri.query().unwrap_or_default();
         if query.contains("watch=true") {
             std::future::pending::<()>().await;
@@ -235,7 +255,7 @@ mod tests {
         let items = if uri.path().ends_with("/groupmembers") {
             json!([serde_json::from_str::<Value>(MEMBER).expect("JSON")])
         } else if query.contains("ingress") {
-            let _told = told.acquire().await;
+            let _permit = list_gate.acquire().await;
             json!([{
                 "metadata": {"name": "ingress", "namespace": "shop"},
                 "status": {"podIP": "10.0.0.9"},
@@ -252,28 +272,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_is_told_that_there_are_no_pods_before_they_were_listed() {
-        let told = Arc::new(Semaphore::new(0));
-        let of_server = Arc::clone(&told);
-        let router: Router = Router::new().fallback(move |uri| answer(uri, of_server));
+    async fn peer_addresses_are_unknown_until_pods_are_listed() {
+        let list_gate = Arc::new(Semaphore::new(0));
+        let server_gate = Arc::clone(&list_gate);
+        let router: Router = Router::new().fallback(move |uri| handle_request(uri, server_gate));
         let client = Client::new(router, "default");
         let line = "operator --webhook disabled --watch-namespace shop";
         let arguments = Arguments::parse_from(line.split(' '));
         let (metrics, _) = Metrics::new(|_| {});
         let mut tasks = JoinSet::new();
         let context = Context::start(client, arguments, Health::new(), metrics, &mut tasks);
-        let changes = Changes::default();
-        let found = BypassPods::follow(&context, &changes, &mut tasks);
-        context.stores.members.ready().await;
-        let member = context.stores.members.get("shop", "web").expect("listed");
-        assert_eq!(found.ends(&context, &member, &|_| Vec::new()), None);
-        let mut news = changes.listeners();
-        news.add(Scope::Settings("shop".to_owned()));
-        told.add_permits(1);
-        news.next().await;
+        let changes = ChangeNotifier::default();
+        let bypass_pods = BypassPodWatches::start(&context, &changes, &mut tasks);
+        context.cache.members.wait_until_synced().await;
+        let member = context.cache.members.get("shop", "web").expect("listed");
+        assert_eq!(
+            bypass_pods.peer_addresses(&context, &member, &|_| Vec::new()),
+            None
+        );
+        let mut receiver = changes.new_subscription();
+        receiver.subscribe(ChangeScope::Settings("shop".to_owned()));
+        list_gate.add_permits(1);
+        receiver.changed().await;
         let address = "10.0.0.9".parse().expect("an address");
         assert_eq!(
-            found.ends(&context, &member, &|_| Vec::new()),
+            bypass_pods.peer_addresses(&context, &member, &|_| Vec::new()),
             Some(vec![vec![address]])
         );
     }

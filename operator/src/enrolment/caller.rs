@@ -12,17 +12,17 @@ use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
 use operator_core::group_member::pods::{has_member_on_node, has_sidecar};
-use operator_core::node_context::next_hops;
+use operator_core::node_context::parse_next_hops;
 
-use super::tokens::{self, Judgements};
-use super::{Enrolment, Refused};
+use super::tokens::{self, ReviewLimiter};
+use super::{EnrolmentError, EnrolmentState};
 use crate::context::Context;
 
 /// Keys under which a TokenReview returns the claims of a bound token.
-const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
-const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
-const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
+const POD_NAME_CLAIM: &str = "authentication.kubernetes.io/pod-name";
+const POD_UID_CLAIM: &str = "authentication.kubernetes.io/pod-uid";
+const NODE_NAME_CLAIM: &str = "authentication.kubernetes.io/node-name";
+const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 /// An authenticated pod.
 pub(super) struct Caller {
@@ -39,37 +39,40 @@ pub(super) struct Caller {
 
 impl Caller {
     /// Authenticates the request's bearer token and returns the calling pod.
-    pub(super) async fn of(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Self, Refused> {
-        let user = user(enrolment, headers).await?;
-        Self::of_user(&enrolment.context, user, headers).await
+    pub(super) async fn authenticate(
+        enrolment: &EnrolmentState,
+        headers: &HeaderMap,
+    ) -> Result<Self, EnrolmentError> {
+        let user = authenticate_user(enrolment, headers).await?;
+        Self::from_user(&enrolment.context, user, headers).await
     }
 
-    async fn of_user(
+    async fn from_user(
         context: &Context,
         user: UserInfo,
         headers: &HeaderMap,
-    ) -> Result<Self, Refused> {
+    ) -> Result<Self, EnrolmentError> {
         let (key, pod) = match headers.get(FOR_POD) {
-            Some(named) => on_node(context, &user, named, headers).await?,
+            Some(pod_header) => resolve_delegated_pod(context, &user, pod_header, headers).await?,
             None => {
-                let key =
-                    bound_pod(&user).ok_or_else(|| rejected("the token is not bound to a pod"))?;
-                let pod = find(context, &key).await?;
+                let key = bound_pod(&user)
+                    .ok_or_else(|| token_rejected("the token is not bound to a pod"))?;
+                let pod = find_pod(context, &key).await?;
                 // Any pod can request a token for this audience, and the response gives access to
                 // the group's keys.
                 if has_member_on_node(&pod) {
-                    return Err(no_agent());
+                    return Err(not_node_agent_error());
                 }
                 if !has_sidecar(&pod) {
                     let message =
                         "the pod has no sidecar: no GroupMember selected it when it was created";
-                    return Err(Refused::forbidden("NotSelected", message));
+                    return Err(EnrolmentError::forbidden("NotSelected", message));
                 }
                 (key, pod)
             }
         };
         let listed = headers.get(NEXT_HOPS).and_then(|it| it.to_str().ok());
-        let next_hops = listed.map(next_hops).unwrap_or_default();
+        let next_hops = listed.map(parse_next_hops).unwrap_or_default();
         Ok(Self {
             key,
             pod,
@@ -82,28 +85,31 @@ impl Caller {
     /// Reloads the pod from the watch cache, because its labels determine its groups and
     /// NetworkPolicies.
     pub(super) fn refresh(&mut self, context: &Context) {
-        if let Some(pod) = watched(context, &self.key) {
+        if let Some(pod) = cached_pod(context, &self.key) {
             self.pod = pod;
         }
     }
 }
 
 /// Verifies the request's bearer token and returns the user it belongs to.
-async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Refused> {
+async fn authenticate_user(
+    enrolment: &EnrolmentState,
+    headers: &HeaderMap,
+) -> Result<UserInfo, EnrolmentError> {
     let token = headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.strip_prefix("Bearer "))
-        .ok_or_else(|| rejected("the request has no `Authorization: Bearer TOKEN`"))?;
+        .ok_or_else(|| token_rejected("the request has no `Authorization: Bearer TOKEN`"))?;
     let (context, now) = (&enrolment.context, runtime::clock::now());
     // A token is revoked when its pod is deleted.
     let has_pod =
-        |user: &UserInfo| bound_pod(user).is_some_and(|key| watched(context, &key).is_some());
+        |user: &UserInfo| bound_pod(user).is_some_and(|key| cached_pod(context, &key).is_some());
     if let Some(user) = enrolment.agent_reviews.get(token, now).filter(has_pod) {
         return Ok(user);
     }
-    let user = review(&context.client, &enrolment.judgements, token).await?;
-    if node_of_agent(&user, &context.arguments.namespace).is_some() {
+    let user = review_token(&context.client, &enrolment.review_limiter, token).await?;
+    if agent_node_name(&user, &context.arguments.namespace).is_some() {
         enrolment.agent_reviews.insert(token, user.clone(), now);
     }
     Ok(user)
@@ -116,57 +122,70 @@ pub(super) enum Peer {
     Sidecar(Caller),
 }
 
-pub(super) async fn peer(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Peer, Refused> {
-    let (context, user) = (&enrolment.context, user(enrolment, headers).await?);
-    match node_of_agent(&user, &context.arguments.namespace) {
+pub(super) async fn authenticate_peer(
+    enrolment: &EnrolmentState,
+    headers: &HeaderMap,
+) -> Result<Peer, EnrolmentError> {
+    let (context, user) = (
+        &enrolment.context,
+        authenticate_user(enrolment, headers).await?,
+    );
+    match agent_node_name(&user, &context.arguments.namespace) {
         Some(node) => Ok(Peer::Agent(node)),
-        None => Caller::of_user(context, user, headers)
+        None => Caller::from_user(context, user, headers)
             .await
             .map(Peer::Sidecar),
     }
 }
 
 /// Authenticates a node agent and returns the name of its node.
-pub(super) async fn agent(enrolment: &Enrolment, headers: &HeaderMap) -> Result<String, Refused> {
-    let user = user(enrolment, headers).await?;
-    node_of_agent(&user, &enrolment.context.arguments.namespace).ok_or_else(no_agent)
+pub(super) async fn authenticate_agent(
+    enrolment: &EnrolmentState,
+    headers: &HeaderMap,
+) -> Result<String, EnrolmentError> {
+    let user = authenticate_user(enrolment, headers).await?;
+    agent_node_name(&user, &enrolment.context.arguments.namespace).ok_or_else(not_node_agent_error)
 }
 
-fn no_agent() -> Refused {
+fn not_node_agent_error() -> EnrolmentError {
     let message =
         "requests for a pod without a sidecar must come from the agent on that pod's node";
-    Refused::forbidden("NotItsNode", message)
+    EnrolmentError::forbidden("NotItsNode", message)
 }
 
 /// Returns the pod on whose behalf a node agent sends the request. Fails unless that agent runs the
 /// pod's member.
-async fn on_node(
+async fn resolve_delegated_pod(
     context: &Context,
     user: &UserInfo,
-    named: &HeaderValue,
+    pod_header: &HeaderValue,
     headers: &HeaderMap,
-) -> Result<(PodName, Arc<Pod>), Refused> {
-    let node = node_of_agent(user, &context.arguments.namespace).ok_or_else(no_agent)?;
-    let named = named.to_str().unwrap_or_default();
-    let key: PodName = named.parse().map_err(rejected)?;
-    let pod = find(context, &key).await?;
+) -> Result<(PodName, Arc<Pod>), EnrolmentError> {
+    let node =
+        agent_node_name(user, &context.arguments.namespace).ok_or_else(not_node_agent_error)?;
+    let pod_header = pod_header.to_str().unwrap_or_default();
+    let key: PodName = pod_header.parse().map_err(token_rejected)?;
+    let pod = find_pod(context, &key).await?;
     let spec = pod.spec.as_ref();
-    let is_its =
+    let is_on_agent_node =
         has_member_on_node(&pod) && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
-    if !is_its {
-        return Err(no_agent());
+    if !is_on_agent_node {
+        return Err(not_node_agent_error());
     }
-    let said = headers.get(POD_ADDRESSES).and_then(|it| it.to_str().ok());
-    Ok((key, with_addresses(pod, said.unwrap_or_default())))
+    let reported_addresses = headers.get(POD_ADDRESSES).and_then(|it| it.to_str().ok());
+    Ok((
+        key,
+        with_addresses(pod, reported_addresses.unwrap_or_default()),
+    ))
 }
 
 /// Returns the node name from a node agent's token claims, or `None` if `user` is not a node agent.
-fn node_of_agent(user: &UserInfo, namespace: &str) -> Option<String> {
+fn agent_node_name(user: &UserInfo, namespace: &str) -> Option<String> {
     let account = format!(
-        "{SERVICE_ACCOUNT}{namespace}:{}",
+        "{SERVICE_ACCOUNT_PREFIX}{namespace}:{}",
         node_member::SERVICE_ACCOUNT
     );
-    let nodes = user.extra.as_ref()?.get(NODE_NAME)?;
+    let nodes = user.extra.as_ref()?.get(NODE_NAME_CLAIM)?;
     (user.username.as_ref() == Some(&account)).then(|| nodes.first().cloned())?
 }
 
@@ -189,18 +208,18 @@ fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn rejected(message: impl Into<String>) -> Refused {
-    Refused::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
+fn token_rejected(message: impl Into<String>) -> EnrolmentError {
+    EnrolmentError::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
 }
 
 /// Verifies the token with a TokenReview, after a local plausibility check. The API server rejects
 /// tokens of deleted pods.
-async fn review(
+async fn review_token(
     client: &Client,
-    judgements: &Judgements,
+    limiter: &ReviewLimiter,
     token: &str,
-) -> Result<UserInfo, Refused> {
-    tokens::check(token, runtime::clock::since_epoch()).map_err(rejected)?;
+) -> Result<UserInfo, EnrolmentError> {
+    tokens::precheck(token, runtime::clock::since_epoch()).map_err(token_rejected)?;
     let reviews: Api<TokenReview> = Api::all(client.clone());
     let review = TokenReview {
         spec: TokenReviewSpec {
@@ -209,61 +228,66 @@ async fn review(
         },
         ..TokenReview::default()
     };
-    let answer = judgements
-        .in_turn(reviews.create(&PostParams::default(), &review))
+    let response = limiter
+        .run(reviews.create(&PostParams::default(), &review))
         .await?
-        .map_err(|error| Refused::not_ready(format!("TokenReview request failed: {error}")))?;
-    let status = answer.status.unwrap_or_default();
+        .map_err(|error| {
+            EnrolmentError::not_ready(format!("TokenReview request failed: {error}"))
+        })?;
+    let status = response.status.unwrap_or_default();
     if status.authenticated != Some(true) {
-        return Err(rejected(status.error.unwrap_or_else(|| {
+        return Err(token_rejected(status.error.unwrap_or_else(|| {
             "the API server did not authenticate this token".to_owned()
         })));
     }
     let mut audiences = status.audiences.iter().flatten();
     if !audiences.any(|audience| audience == TOKEN_AUDIENCE) {
         let message = format!("the token is not for the audience `{TOKEN_AUDIENCE}`");
-        return Err(rejected(message));
+        return Err(token_rejected(message));
     }
     Ok(status.user.unwrap_or_default())
 }
 
 fn bound_pod(user: &UserInfo) -> Option<PodName> {
     let claim = |name: &str| user.extra.as_ref()?.get(name)?.first().cloned();
-    let account = user.username.as_ref()?.strip_prefix(SERVICE_ACCOUNT)?;
+    let account = user
+        .username
+        .as_ref()?
+        .strip_prefix(SERVICE_ACCOUNT_PREFIX)?;
     Some(PodName {
         namespace: account.split_once(':')?.0.to_owned(),
-        name: claim(POD_NAME)?,
-        uid: claim(POD_UID)?,
+        name: claim(POD_NAME_CLAIM)?,
+        uid: claim(POD_UID_CLAIM)?,
     })
 }
 
-fn is(pod: &Pod, key: &PodName) -> bool {
+fn has_same_uid(pod: &Pod, key: &PodName) -> bool {
     pod.metadata.uid.as_ref() == Some(&key.uid)
 }
 
 /// Returns the pod from the watch cache, if its UID matches and it has an IP address.
-fn watched(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
-    let pod = context.stores.pods.get(&key.namespace, &key.name)?;
+fn cached_pod(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
+    let pod = context.cache.pods.get(&key.namespace, &key.name)?;
     let has_address = pod.status.as_ref()?.pod_ip.is_some();
-    (is(&pod, key) && has_address).then_some(pod)
+    (has_same_uid(&pod, key) && has_address).then_some(pod)
 }
 
 /// Returns the pod from the watch cache, falling back to the API server because the cache may lag.
-async fn find(context: &Context, key: &PodName) -> Result<Arc<Pod>, Refused> {
-    if let Some(pod) = watched(context, key) {
+async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, EnrolmentError> {
+    if let Some(pod) = cached_pod(context, key) {
         return Ok(pod);
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &key.namespace);
     let found = pods
         .get_opt(&key.name)
         .await
-        .map_err(|error| Refused::not_ready(format!("cannot read the pod: {error}")))?;
+        .map_err(|error| EnrolmentError::not_ready(format!("cannot read the pod: {error}")))?;
     match found {
-        Some(pod) if is(&pod, key) => Ok(Arc::new(pod)),
+        Some(pod) if has_same_uid(&pod, key) => Ok(Arc::new(pod)),
         _ => {
             let (namespace, name) = (&key.namespace, &key.name);
             let message = format!("the token's pod {namespace}/{name} no longer exists");
-            Err(Refused::forbidden("PodGone", message))
+            Err(EnrolmentError::forbidden("PodGone", message))
         }
     }
 }
@@ -275,11 +299,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_can_be_no_token_of_a_pod_is_refused_without_the_api_server() {
-        let silent: Router = Router::new().fallback(std::future::pending::<StatusCode>);
-        let client = Client::new(silent, "default");
-        let refused = review(&client, &Judgements::default(), "nonsense").await;
-        assert_eq!(refused.expect_err("refused").reason, "TokenRejected");
+    async fn rejects_malformed_token_without_calling_api_server() {
+        let unresponsive: Router = Router::new().fallback(std::future::pending::<StatusCode>);
+        let client = Client::new(unresponsive, "default");
+        let result = review_token(&client, &ReviewLimiter::default(), "nonsense").await;
+        assert_eq!(result.expect_err("refused").reason, "TokenRejected");
     }
 
     fn user(name: &str, extra: &[(&str, &str)]) -> UserInfo {
@@ -296,8 +320,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_service_account_bound_to_a_pod_is_a_pod() {
-        let claims = [(POD_NAME, "web-0"), (POD_UID, "1-2")];
+    fn bound_pod_requires_service_account_with_pod_claims() {
+        let claims = [(POD_NAME_CLAIM, "web-0"), (POD_UID_CLAIM, "1-2")];
         let found = bound_pod(&user("system:serviceaccount:shop:default", &claims));
         assert_eq!(
             found,
@@ -317,11 +341,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_agents_account_speaks_for_pods_and_for_those_of_its_node() {
-        let on = [(NODE_NAME, "node-1")];
+    fn agent_node_name_requires_agent_account_and_node_claim() {
+        let on = [(NODE_NAME_CLAIM, "node-1")];
         let agent = "system:serviceaccount:getvpn-system:getvpn-node-agent";
         let node = |name: &str, claims: &[(&str, &str)]| {
-            node_of_agent(&user(name, claims), "getvpn-system")
+            agent_node_name(&user(name, claims), "getvpn-system")
         };
         assert_eq!(node(agent, &on).as_deref(), Some("node-1"));
         assert_eq!(node(agent, &[]), None);
@@ -334,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_the_addresses_of_its_node_until_the_api_server_knows_them() {
+    fn uses_reported_addresses_until_pod_status_has_ip() {
         let pod = with_addresses(Arc::default(), "10.1.0.3,fd00::3,nonsense");
         let addresses = operator_core::group_member::pods::addresses(&pod);
         assert_eq!(

@@ -9,30 +9,30 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operator_core::group_member::pods::{addresses, has_ended};
+use operator_core::group_member::pods::{addresses, is_finished};
 use operator_core::labels;
-use operator_core::node_context::{node_sources, place};
+use operator_core::node_context::{node_sources, pod_location};
 use operator_core::selection::is_gateway;
-use operator_core::services::{Candidate, SERVICE_NAME};
+use operator_core::services::{SERVICE_NAME_LABEL, ServiceCandidate};
 use operator_core::sharing::GroupKey;
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use crate::cluster_cache::Stores;
-use crate::kube_requests::Kind;
+use crate::cluster_cache::ClusterCache;
+use crate::kube_requests::StaticResource;
 use crate::sharing;
-use crate::watch_store::{self, Objects, Touch};
+use crate::watch_store::{self, WatchEvent, WatchStore};
 
 /// Delay that merges a burst of changes, such as endpoint updates during a rollout, into one
 /// wake-up.
-pub(super) const TOGETHER: Duration = Duration::from_millis(100);
+pub(super) const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 /// Namespace and name of the API server's Service.
-pub(super) const API_SERVER: (&str, &str) = ("default", "kubernetes");
+pub(super) const API_SERVER_SERVICE: (&str, &str) = ("default", "kubernetes");
 
 /// A set of objects whose changes a request can subscribe to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Scope {
+pub(super) enum ChangeScope {
     /// Everything in a namespace.
     Namespace(String),
     /// Everything in a namespace except member pods and endpoints, which change all the time.
@@ -45,70 +45,70 @@ pub(super) enum Scope {
 
 /// Notifies waiting requests of changes in their scopes. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Changes {
-    known: Arc<Mutex<Known>>,
+pub struct ChangeNotifier {
+    state: Arc<Mutex<NotifierState>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct NotifierState {
     /// Total number of changes in all scopes, used as a sequence number.
-    count: u64,
-    scopes: HashMap<Scope, Watched>,
+    sequence: u64,
+    scopes: HashMap<ChangeScope, ScopeState>,
     /// Channel that forwards every change to the feed.
-    all: Option<broadcast::Sender<Option<String>>>,
+    feed_sender: Option<broadcast::Sender<Option<String>>>,
 }
 
-struct Watched {
+struct ScopeState {
     /// Sequence number of the last change in this scope.
-    last: watch::Sender<u64>,
+    last_change: watch::Sender<u64>,
     /// Cached Services that the scope's members may have to translate, with the sequence number at
     /// which they were computed.
-    services: Option<(u64, Arc<[Candidate]>)>,
+    services: Option<(u64, Arc<[ServiceCandidate]>)>,
 }
 
 /// The scopes that one request depends on.
-pub(super) struct Listeners {
-    changes: Changes,
-    receivers: HashMap<Scope, watch::Receiver<u64>>,
+pub(super) struct ChangeSubscription {
+    changes: ChangeNotifier,
+    receivers: HashMap<ChangeScope, watch::Receiver<u64>>,
 }
 
-impl Drop for Listeners {
+impl Drop for ChangeSubscription {
     fn drop(&mut self) {
-        let mut known = self.changes.known();
+        let mut state = self.changes.lock_state();
         for (scope, receiver) in self.receivers.drain() {
             drop(receiver);
-            if known
+            if state
                 .scopes
                 .get(&scope)
-                .is_some_and(|it| it.last.is_closed())
+                .is_some_and(|it| it.last_change.is_closed())
             {
-                known.scopes.remove(&scope);
+                state.scopes.remove(&scope);
             }
         }
     }
 }
 
-impl Listeners {
+impl ChangeSubscription {
     /// Subscribes to a scope. Call this before reading the scope's objects, so that no change is
     /// missed.
-    pub(super) fn add(&mut self, scope: Scope) {
+    pub(super) fn subscribe(&mut self, scope: ChangeScope) {
         self.receivers.entry(scope).or_insert_with_key(|scope| {
-            let mut known = self.changes.known();
-            let count = known.count;
-            let watched = known
+            let mut state = self.changes.lock_state();
+            let count = state.sequence;
+            let scope_state = state
                 .scopes
                 .entry(scope.clone())
-                .or_insert_with(|| Watched {
-                    last: watch::Sender::new(count),
+                .or_insert_with(|| ScopeState {
+                    last_change: watch::Sender::new(count),
                     services: None,
                 });
-            watched.last.subscribe()
+            scope_state.last_change.subscribe()
         });
     }
 
     /// Waits for a change in any subscribed scope, then waits `DEBOUNCE_INTERVAL` to absorb related
     /// changes.
-    pub(super) async fn next(&mut self) {
+    pub(super) async fn changed(&mut self) {
         let changes = self
             .receivers
             .values_mut()
@@ -117,30 +117,30 @@ impl Listeners {
             // The sender is dropped only when the process is shutting down.
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(TOGETHER).await;
+        tokio::time::sleep(DEBOUNCE_INTERVAL).await;
         self.receivers
             .values_mut()
             .for_each(watch::Receiver::mark_unchanged);
     }
 }
 
-impl Changes {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        lock(&self.known)
+impl ChangeNotifier {
+    fn lock_state(&self) -> MutexGuard<'_, NotifierState> {
+        lock(&self.state)
     }
 
     /// Subscribes to all changes. Each item is the affected namespace, or `None` if all namespaces
     /// are affected.
     pub(super) fn subscribe(&self) -> broadcast::Receiver<Option<String>> {
-        let mut known = self.known();
-        let all = known
-            .all
+        let mut state = self.lock_state();
+        let all = state
+            .feed_sender
             .get_or_insert_with(|| broadcast::Sender::new(4096));
         all.subscribe()
     }
 
-    pub(super) fn listeners(&self) -> Listeners {
-        Listeners {
+    pub(super) fn new_subscription(&self) -> ChangeSubscription {
+        ChangeSubscription {
             changes: self.clone(),
             receivers: HashMap::new(),
         }
@@ -148,247 +148,282 @@ impl Changes {
 
     /// Returns the Services that members in `namespace` may have to translate. While requests wait
     /// on the namespace, the result of `find` is cached until the next change.
-    pub(super) fn services(
+    pub(super) fn cached_services(
         &self,
         namespace: &str,
-        find: impl FnOnce() -> Vec<Candidate>,
-    ) -> Arc<[Candidate]> {
-        let scope = Scope::Namespace(namespace.to_owned());
+        find: impl FnOnce() -> Vec<ServiceCandidate>,
+    ) -> Arc<[ServiceCandidate]> {
+        let scope = ChangeScope::Namespace(namespace.to_owned());
         let before = {
-            let known = self.known();
-            let here = known.scopes.get(&scope);
-            let last = here.map(|here| *here.last.borrow());
-            if let Some((at, services)) = here.and_then(|here| here.services.as_ref())
-                && last == Some(*at)
+            let state = self.lock_state();
+            let scope_state = state.scopes.get(&scope);
+            let last = scope_state.map(|scope_state| *scope_state.last_change.borrow());
+            if let Some((computed_at, services)) =
+                scope_state.and_then(|scope_state| scope_state.services.as_ref())
+                && last == Some(*computed_at)
             {
                 return services.clone();
             }
             last
         };
-        let found: Arc<[Candidate]> = find().into();
+        let found: Arc<[ServiceCandidate]> = find().into();
         if let Some(before) = before
-            && let Some(here) = self.known().scopes.get_mut(&scope)
+            && let Some(scope_state) = self.lock_state().scopes.get_mut(&scope)
         {
-            here.services = Some((before, found.clone()));
+            scope_state.services = Some((before, found.clone()));
         }
         found
     }
 
     /// Signals a settings change in `namespace`, or in all namespaces if it is `None`.
-    pub(super) fn touch(&self, namespace: Option<&str>) {
+    pub(super) fn notify_settings_changed(&self, namespace: Option<&str>) {
         self.notify(
             namespace,
-            namespace.map(|it| Scope::Settings(it.to_owned())),
+            namespace.map(|it| ChangeScope::Settings(it.to_owned())),
         );
     }
 
     /// Wakes the requests subscribed to the whole `namespace` or to one of `parts`. Wakes all
     /// requests if `namespace` is `None`.
-    fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = Scope>) {
-        let mut known = self.known();
-        if let Some(all) = &known.all {
+    fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = ChangeScope>) {
+        let mut state = self.lock_state();
+        if let Some(all) = &state.feed_sender {
             // Ignore send errors, because only the leader has a receiver.
             let _ = all.send(namespace.map(str::to_owned));
         }
-        known.count = known.count.wrapping_add(1);
-        let wake = |watched: &Watched| watched.last.send_modify(|last| *last = known.count);
+        state.sequence = state.sequence.wrapping_add(1);
+        let wake = |scope_state: &ScopeState| {
+            scope_state
+                .last_change
+                .send_modify(|last| *last = state.sequence)
+        };
         match namespace {
             Some(name) => {
-                let scopes = parts.into_iter().chain([Scope::Namespace(name.to_owned())]);
-                scopes.filter_map(|it| known.scopes.get(&it)).for_each(wake);
+                let scopes = parts
+                    .into_iter()
+                    .chain([ChangeScope::Namespace(name.to_owned())]);
+                scopes.filter_map(|it| state.scopes.get(&it)).for_each(wake);
             }
-            None => known.scopes.values().for_each(wake),
+            None => state.scopes.values().for_each(wake),
         }
     }
 }
 
 /// Spawns a listener on `tasks` for each kind that member configurations depend on, and returns the
 /// notifier they signal.
-pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
-    let changes = Changes::default();
-    let formations_lost = |group: &GetVpnGroup| {
+pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> ChangeNotifier {
+    let changes = ChangeNotifier::default();
+    let group_hash = |group: &GetVpnGroup| {
         let key_servers = group.status.as_ref().and_then(|it| it.key_servers.as_ref());
-        watch_store::hash((spec(group), key_servers.map(|it| it.formations_lost)))
+        watch_store::hash((spec_hash(group), key_servers.map(|it| it.formations_lost)))
     };
-    listen_in(
-        &stores.groups,
-        stores,
+    forward_to_namespaces(
+        &cache.groups,
+        cache,
         &changes,
         tasks,
-        formations_lost,
-        with_foreign,
+        group_hash,
+        own_and_member_namespaces,
     );
-    listen_in(
-        &stores.associations,
-        stores,
+    forward_to_namespaces(
+        &cache.associations,
+        cache,
         &changes,
         tasks,
-        spec,
-        with_foreign,
+        spec_hash,
+        own_and_member_namespaces,
     );
-    let role = |member: &GroupMember| watch_store::hash((spec(member), is_gateway(member)));
+    let member_hash =
+        |member: &GroupMember| watch_store::hash((spec_hash(member), is_gateway(member)));
     // Also notify the group's namespace, because all members of the group subscribe to it.
-    listen_in(
-        &stores.members,
-        stores,
+    forward_to_namespaces(
+        &cache.members,
+        cache,
         &changes,
         tasks,
-        role,
+        member_hash,
         |_, member| {
-            let own = member.metadata.namespace.clone();
-            own.into_iter().chain([group_namespace(member)]).collect()
+            let member_namespace = member.metadata.namespace.clone();
+            member_namespace
+                .into_iter()
+                .chain([group_namespace(member)])
+                .collect()
         },
     );
     let steps =
-        watch_store::changed_in(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
-    listen(&stores.members, &changes, tasks, steps, settings);
-    listen(&stores.pods, &changes, tasks, pod_changes(), pod_scopes);
-    listen(&stores.services, &changes, tasks, |_| true, settings);
-    listen(&stores.slices, &changes, tasks, |_| true, |_| Vec::new());
-    listen(
-        &stores.network_policies,
+        watch_store::change_filter(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
+    forward_to_scopes(&cache.members, &changes, tasks, steps, settings_scope);
+    forward_to_scopes(
+        &cache.pods,
+        &changes,
+        tasks,
+        pod_change_filter(),
+        pod_scopes,
+    );
+    forward_to_scopes(&cache.services, &changes, tasks, |_| true, settings_scope);
+    forward_to_scopes(
+        &cache.endpoint_slices,
         &changes,
         tasks,
         |_| true,
-        settings,
+        |_| Vec::new(),
     );
-    if let Some(namespaces) = &stores.namespaces {
+    forward_to_scopes(
+        &cache.network_policies,
+        &changes,
+        tasks,
+        |_| true,
+        settings_scope,
+    );
+    if let Some(namespaces) = &cache.namespaces {
         // NetworkPolicies and `allowedNamespaces` select namespaces by their labels.
-        listen_in(
+        forward_to_namespaces(
             namespaces,
-            stores,
+            cache,
             &changes,
             tasks,
-            spec,
-            |stores, namespace| {
+            spec_hash,
+            |cache, namespace| {
                 let name = namespace.metadata.name.clone().unwrap_or_default();
-                let members = stores.members.within(&name);
-                let of_groups = members.iter().map(|it| group_namespace(it));
-                of_groups.chain([name]).collect()
+                let members = cache.members.in_namespace(&name);
+                let group_namespaces = members.iter().map(|it| group_namespace(it));
+                group_namespaces.chain([name]).collect()
             },
         );
     }
-    listen(&stores.nodes, &changes, tasks, node_changes(), settings);
+    forward_to_scopes(
+        &cache.nodes,
+        &changes,
+        tasks,
+        node_change_filter(),
+        settings_scope,
+    );
     changes
 }
 
 /// Returns a hash that changes with everything in an object except its status.
-fn spec<K: Kind>(object: &K) -> u64 {
+fn spec_hash<K: StaticResource>(object: &K) -> u64 {
     let meta = object.meta();
-    let written = (meta.generation, &meta.labels, &meta.annotations);
-    watch_store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
+    let user_fields = (meta.generation, &meta.labels, &meta.annotations);
+    watch_store::hash((&meta.uid, user_fields, meta.deletion_timestamp.is_some()))
 }
 
-fn settings<K: Kind>(object: &K) -> Vec<Scope> {
-    Vec::from_iter(object.meta().namespace.clone().map(Scope::Settings))
+fn settings_scope<K: StaticResource>(object: &K) -> Vec<ChangeScope> {
+    Vec::from_iter(object.meta().namespace.clone().map(ChangeScope::Settings))
 }
 
 /// Returns the scopes affected by a change to `pod`. Key server pods count as namespace settings,
 /// because member configurations contain their addresses.
-fn pod_scopes(pod: &Pod) -> Vec<Scope> {
+fn pod_scopes(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::KEY_SERVER) {
-        return settings(pod);
+        return settings_scope(pod);
     }
-    let addresses = addresses(pod).into_iter().map(Scope::Address);
+    let addresses = addresses(pod).into_iter().map(ChangeScope::Address);
     addresses
-        .chain(pod.metadata.uid.clone().map(Scope::Pod))
+        .chain(pod.metadata.uid.clone().map(ChangeScope::Pod))
         .collect()
 }
 
 /// Returns a filter for Node events that can affect member configurations. It drops heartbeats,
 /// which would constantly wake every member in a large cluster.
-fn node_changes() -> impl FnMut(&Touch<Node>) -> bool + Send {
-    watch_store::changed_in(|node| (place(node), node_sources(node, &|_| false)))
+fn node_change_filter() -> impl FnMut(&WatchEvent<Node>) -> bool + Send {
+    watch_store::change_filter(|node| (pod_location(node), node_sources(node, &|_| false)))
 }
 
 /// Returns a filter for Pod events that can affect member configurations. A starting pod updates
 /// its status several times, and each update would otherwise make all members in the namespace
 /// rescan its pods.
-pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
-    watch_store::changed_in(|pod: &Pod| {
+pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send {
+    watch_store::change_filter(|pod: &Pod| {
         let meta = &pod.metadata;
-        let written = (&meta.uid, &meta.labels, &meta.annotations);
-        let going = (meta.deletion_timestamp.is_some(), has_ended(pod));
+        let user_fields = (&meta.uid, &meta.labels, &meta.annotations);
+        let terminating = (meta.deletion_timestamp.is_some(), is_finished(pod));
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
         let addresses = pod.status.as_ref().map(|status| {
-            let own = status.pod_ips.iter().flatten().map(|address| &address.ip);
-            let of_host = status.host_ips.iter().flatten().map(|address| &address.ip);
-            let all: Vec<&String> = own.chain(of_host).collect();
+            let pod_ips = status.pod_ips.iter().flatten().map(|address| &address.ip);
+            let host_ips = status.host_ips.iter().flatten().map(|address| &address.ip);
+            let all: Vec<&String> = pod_ips.chain(host_ips).collect();
             (&status.pod_ip, &status.host_ip, all)
         });
-        watch_store::hash((written, going, node, addresses))
+        watch_store::hash((user_fields, terminating, node, addresses))
     })
 }
 
 /// Spawns a task that notifies an object's `scopes` for each event that passes `is_relevant`.
-fn listen<K: Kind>(
-    objects: &Objects<K>,
-    changes: &Changes,
+fn forward_to_scopes<K: StaticResource>(
+    objects: &WatchStore<K>,
+    changes: &ChangeNotifier,
     tasks: &mut JoinSet<()>,
-    mut news: impl FnMut(&Touch<K>) -> bool + Send + 'static,
-    scopes: fn(&K) -> Vec<Scope>,
+    mut is_relevant: impl FnMut(&WatchEvent<K>) -> bool + Send + 'static,
+    scopes: fn(&K) -> Vec<ChangeScope>,
 ) {
     let changes = changes.clone();
-    tasks.spawn(watch_store::listen(
-        objects.touched(),
-        move |touch| match touch {
-            Some(touch) if news(&touch) => {
-                let object = touch.object();
-                changes.notify(concerned(object.meta()), scopes(object));
+    tasks.spawn(watch_store::for_each_event(
+        objects.subscribe(),
+        move |event| match event {
+            Some(event) if is_relevant(&event) => {
+                let object = event.object();
+                changes.notify(affected_namespace(object.meta()), scopes(object));
             }
             Some(_) => {}
-            None => changes.touch(None),
+            None => changes.notify_settings_changed(None),
         },
     ));
 }
 
 /// Spawns a task that notifies the `affected_namespaces` of an object whenever its `fingerprint`
 /// changes.
-fn listen_in<K: Kind>(
-    objects: &Objects<K>,
-    stores: &Stores,
-    changes: &Changes,
+fn forward_to_namespaces<K: StaticResource>(
+    objects: &WatchStore<K>,
+    cache: &ClusterCache,
+    changes: &ChangeNotifier,
     tasks: &mut JoinSet<()>,
-    mark: fn(&K) -> u64,
-    concerned: fn(&Stores, &K) -> BTreeSet<String>,
+    fingerprint: fn(&K) -> u64,
+    affected_namespaces: fn(&ClusterCache, &K) -> BTreeSet<String>,
 ) {
-    let (stores, changes) = (stores.clone(), changes.clone());
-    let mut changed = watch_store::changed_in(mark);
-    tasks.spawn(watch_store::listen(
-        objects.touched(),
-        move |touch| match touch {
-            Some(touch) if !changed(&touch) => {}
-            Some(touch) => {
-                for namespace in concerned(&stores, touch.object()) {
-                    changes.touch(Some(&namespace));
+    let (cache, changes) = (cache.clone(), changes.clone());
+    let mut changed = watch_store::change_filter(fingerprint);
+    tasks.spawn(watch_store::for_each_event(
+        objects.subscribe(),
+        move |event| match event {
+            Some(event) if !changed(&event) => {}
+            Some(event) => {
+                for namespace in affected_namespaces(&cache, event.object()) {
+                    changes.notify_settings_changed(Some(&namespace));
                 }
             }
-            None => changes.touch(None),
+            None => changes.notify_settings_changed(None),
         },
     ));
 }
 
 /// Returns the object's namespace and all namespaces whose GroupMembers reference a group in that
 /// namespace.
-fn with_foreign<K: Kind>(stores: &Stores, object: &K) -> BTreeSet<String> {
+fn own_and_member_namespaces<K: StaticResource>(
+    cache: &ClusterCache,
+    object: &K,
+) -> BTreeSet<String> {
     let own = object.meta().namespace.clone().unwrap_or_default();
-    let members = sharing::members_of(stores, |group| group.namespace == own).into_iter();
+    let members = sharing::members_referencing(cache, |group| group.namespace == own).into_iter();
     let others = members.filter_map(|member| member.metadata.namespace.clone());
     others.chain([own.clone()]).collect()
 }
 
 fn group_namespace(member: &GroupMember) -> String {
-    GroupKey::of_member(member).namespace.to_owned()
+    GroupKey::from_member(member).namespace.to_owned()
 }
 
 /// Returns the namespace whose members are affected by `object`. Returns `None` for Nodes and the
 /// API server's Service, which affect all namespaces.
-fn concerned(object: &ObjectMeta) -> Option<&str> {
-    let (namespace, service) = API_SERVER;
+fn affected_namespace(object: &ObjectMeta) -> Option<&str> {
+    let (namespace, service) = API_SERVER_SERVICE;
     let own = object.namespace.as_deref()?;
-    let names = [object.name.as_deref(), labels::get(object, SERVICE_NAME)];
-    let of_api_server = own == namespace && names.contains(&Some(service));
-    (!of_api_server).then_some(own)
+    let names = [
+        object.name.as_deref(),
+        labels::get(object, SERVICE_NAME_LABEL),
+    ];
+    let is_api_server = own == namespace && names.contains(&Some(service));
+    (!is_api_server).then_some(own)
 }
 
 #[cfg(test)]

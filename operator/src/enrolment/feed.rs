@@ -15,29 +15,29 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::feed::{Cluster, Subscriber, Topic};
-use operator_core::node_context::place;
+use operator_core::node_context::pod_location;
 use operator_core::sharing::GroupKey;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 
 use super::caller::{self, Peer};
-use super::{Changes, Enrolment, Refused, log, member_config};
+use super::{ChangeNotifier, EnrolmentError, EnrolmentState, member_config, record_outcome};
 use crate::context::Context;
 use crate::sharing;
-use namespaces::Reader;
+use namespaces::NamespaceReader;
 
 /// Minimum interval between feed updates. The first change after an idle period is published
 /// immediately.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval for listing ServiceCIDRs. They rarely change, so they are polled instead of watched.
-const NETWORKS_INTERVAL: Duration = Duration::from_secs(60);
+const SERVICE_CIDR_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Capacity of the queue for messages from all subscribers. A stream is closed if the queue is full
 /// when it sends.
-const QUEUE_LENGTH: usize = 1 << 16;
+const EVENT_QUEUE_CAPACITY: usize = 1 << 16;
 
-enum Event {
+enum StreamEvent {
     Subscribe {
         group: String,
         subscriber: Subscriber,
@@ -50,26 +50,26 @@ enum Event {
 /// Handle through which HTTP handlers reach the task that serves the feeds. Clones share the same
 /// state.
 #[derive(Clone, Default)]
-pub struct Feeds(Arc<Mutex<Shared>>);
+pub struct FeedHandle(Arc<Mutex<HandleState>>);
 
 #[derive(Default)]
-struct Shared {
-    events: Option<mpsc::Sender<(u64, Event)>>,
+struct HandleState {
+    events: Option<mpsc::Sender<(u64, StreamEvent)>>,
     last_id: u64,
 }
 
-impl Feeds {
+impl FeedHandle {
     /// Serves the feeds until the future is dropped, which closes all streams.
-    pub async fn serve(self, context: Context, changes: Changes) {
-        let (sender, events) = mpsc::channel(QUEUE_LENGTH);
+    pub async fn serve(self, context: Context, changes: ChangeNotifier) {
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         lock(&self.0).events = Some(sender);
-        let server = Server {
+        let server = FeedServer {
             context,
-            elected: clock::now(),
+            elected_at: clock::now(),
             cluster: Cluster::default(),
-            reader: Reader::default(),
+            reader: NamespaceReader::default(),
             streams: BTreeMap::new(),
-            outdated: None,
+            stale_namespaces: None,
             needs_publish: false,
         };
         server.run(events, changes.subscribe()).await;
@@ -85,7 +85,7 @@ impl Feeds {
 
     /// Returns the ID and the event queue for a new stream, or `None` if this replica is not the
     /// leader.
-    fn open(&self) -> Option<(u64, mpsc::Sender<(u64, Event)>)> {
+    fn open_stream(&self) -> Option<(u64, mpsc::Sender<(u64, StreamEvent)>)> {
         let mut shared = lock(&self.0);
         shared.last_id += 1;
         Some((
@@ -97,14 +97,14 @@ impl Feeds {
 
 /// Handles `POST /v1/feed`.
 pub(super) async fn subscribe(
-    State(enrolment): State<Enrolment>,
+    State(enrolment): State<EnrolmentState>,
     mut request: HttpRequest,
-) -> Result<Response, Refused> {
+) -> Result<Response, EnrolmentError> {
     // Check leadership before authenticating, so that requests that reach a follower cost no
     // TokenReview.
-    let (id, events) = enrolment.feeds.open().ok_or_else(|| {
+    let (id, events) = enrolment.feeds.open_stream().ok_or_else(|| {
         let message = "only the leader serves the feed; reconnect";
-        Refused::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
+        EnrolmentError::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
     })?;
     let upgrade = hyper::upgrade::on(&mut request);
     let headers = request.into_parts().0.headers;
@@ -112,14 +112,14 @@ pub(super) async fn subscribe(
         .get(feed::GROUP_HEADER)
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
-    let peer = caller::peer(&enrolment, &headers).await;
+    let peer = caller::authenticate_peer(&enrolment, &headers).await;
     let subscriber = peer.and_then(|peer| authorize(&enrolment, peer, &group));
-    let subscriber =
-        subscriber.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
+    let subscriber = subscriber
+        .inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
     tokio::spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let (sender, outgoing) = json_lines::channel();
-        let subscribe = Event::Subscribe {
+        let subscribe = StreamEvent::Subscribe {
             group,
             subscriber,
             sender,
@@ -132,13 +132,13 @@ pub(super) async fn subscribe(
             MAX_REQUEST_BYTES,
             IDLE_TIMEOUT,
             |request| {
-                let queued = events.try_send((id, Event::Request(request)));
+                let queued = events.try_send((id, StreamEvent::Request(request)));
                 queued.map_err(|_| std::io::Error::other("the leader is overloaded or has stopped"))
             },
         )
         .await;
         tracing::debug!(id, ?result, "feed stream closed");
-        let _ = events.send((id, Event::Closed)).await;
+        let _ = events.send((id, StreamEvent::Closed)).await;
     });
     let headers = [
         (header::CONNECTION, "upgrade"),
@@ -149,14 +149,18 @@ pub(super) async fn subscribe(
 
 /// Authorizes a subscription. A sidecar may subscribe to the groups in its configuration, and a
 /// node agent to any group.
-fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscriber, Refused> {
+fn authorize(
+    enrolment: &EnrolmentState,
+    peer: Peer,
+    group: &str,
+) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
         Peer::Agent(node) => (
-            participants(&enrolment.context, group).is_some(),
+            participating_namespaces(&enrolment.context, group).is_some(),
             Subscriber::Agent { node },
         ),
         Peer::Sidecar(caller) => {
-            let groups = member_config::of(enrolment, &caller, &[])?.groups;
+            let groups = member_config::build_for_pod(enrolment, &caller, &[])?.groups;
             let (uid, namespace) = (caller.key.uid, caller.key.namespace);
             (
                 groups.iter().any(|it| it.name == group),
@@ -164,38 +168,39 @@ fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscribe
             )
         }
     };
-    let refused = || Refused::forbidden("NotSelected", "the caller is not a member of this group");
-    is_allowed.then_some(subscriber).ok_or_else(refused)
+    let rejection =
+        || EnrolmentError::forbidden("NotSelected", "the caller is not a member of this group");
+    is_allowed.then_some(subscriber).ok_or_else(rejection)
 }
 
 /// Returns the namespaces that participate in a group, or `None` if the group does not exist.
-fn participants(context: &Context, group: &str) -> Option<BTreeSet<String>> {
+fn participating_namespaces(context: &Context, group: &str) -> Option<BTreeSet<String>> {
     let (namespace, name) = group.split_once('/')?;
-    let group = sharing::group(&context.stores, GroupKey { namespace, name })?;
-    Some(sharing::namespaces(&context.stores, &group))
+    let group = sharing::find_group(&context.cache, GroupKey { namespace, name })?;
+    Some(sharing::group_namespaces(&context.cache, &group))
 }
 
-struct Server {
+struct FeedServer {
     context: Context,
-    elected: Instant,
+    elected_at: Instant,
     cluster: Cluster,
-    reader: Reader,
+    reader: NamespaceReader,
     streams: BTreeMap<u64, (String, json_lines::Sender)>,
     /// The namespaces that changed since they were last read. `None` means that all must be reread.
-    outdated: Option<BTreeSet<String>>,
+    stale_namespaces: Option<BTreeSet<String>>,
     needs_publish: bool,
 }
 
-impl Drop for Server {
+impl Drop for FeedServer {
     fn drop(&mut self) {
         lock(&self.context.topics).clear();
     }
 }
 
-impl Server {
+impl FeedServer {
     async fn run(
         mut self,
-        mut events: mpsc::Receiver<(u64, Event)>,
+        mut events: mpsc::Receiver<(u64, StreamEvent)>,
         mut changes: broadcast::Receiver<Option<String>>,
     ) {
         let (mut next_batch, mut next_list) = (clock::now(), clock::now());
@@ -203,7 +208,7 @@ impl Server {
         loop {
             if clock::now() >= next_list {
                 self.list_service_networks().await;
-                next_list = clock::now() + NETWORKS_INTERVAL;
+                next_list = clock::now() + SERVICE_CIDR_POLL_INTERVAL;
             }
             let now = clock::now();
             if self.needs_publish && now >= next_batch {
@@ -211,32 +216,32 @@ impl Server {
                 next_batch = now + BATCH_INTERVAL;
             }
             self.flush(now);
-            let due = lock(&self.context.topics)
+            let deadline = lock(&self.context.topics)
                 .values()
                 .map(|topic| topic.next_timeout(now))
                 .chain(self.needs_publish.then_some(next_batch))
                 .fold(next_list, Instant::min);
             tokio::select! {
-                _ = events.recv_many(&mut received, QUEUE_LENGTH) => {
+                _ = events.recv_many(&mut received, EVENT_QUEUE_CAPACITY) => {
                     received.drain(..).for_each(|(id, event)| self.handle(id, event));
                 }
                 changed = changes.recv() => {
                     self.needs_publish = true;
-                    match (changed, &mut self.outdated) {
+                    match (changed, &mut self.stale_namespaces) {
                         (Ok(Some(namespace)), Some(outdated)) => drop(outdated.insert(namespace)),
-                        _ => self.outdated = None,
+                        _ => self.stale_namespaces = None,
                     }
                 }
-                () = tokio::time::sleep_until(due.into()) => {}
+                () = tokio::time::sleep_until(deadline.into()) => {}
             }
         }
     }
 
-    fn handle(&mut self, id: u64, event: Event) {
-        let (known, mut topics) = (self.streams.get(&id), lock(&self.context.topics));
-        match (event, known.and_then(|(group, _)| topics.get_mut(group))) {
+    fn handle(&mut self, id: u64, event: StreamEvent) {
+        let (stream, mut topics) = (self.streams.get(&id), lock(&self.context.topics));
+        match (event, stream.and_then(|(group, _)| topics.get_mut(group))) {
             (
-                Event::Subscribe {
+                StreamEvent::Subscribe {
                     group,
                     subscriber,
                     sender,
@@ -245,19 +250,19 @@ impl Server {
             ) => {
                 let topic = topics.entry(group.clone()).or_insert_with(|| {
                     self.needs_publish = true;
-                    Topic::new(group.clone(), self.elected, clock::now())
+                    Topic::new(group.clone(), self.elected_at, clock::now())
                 });
                 topic.subscribe(id, subscriber);
                 self.streams.insert(id, (group, sender));
             }
-            (Event::Request(request), Some(topic)) => {
+            (StreamEvent::Request(request), Some(topic)) => {
                 self.needs_publish |= topic.handle_request(id, request, clock::now())
             }
-            (Event::Closed, topic) => {
+            (StreamEvent::Closed, topic) => {
                 topic.into_iter().for_each(|it| it.unsubscribe(id));
                 self.streams.remove(&id);
             }
-            (Event::Request(_), None) => {}
+            (StreamEvent::Request(_), None) => {}
         }
     }
 
@@ -265,29 +270,28 @@ impl Server {
         self.needs_publish = false;
         if lock(&self.context.topics).is_empty() {
             self.reader.clear(&mut self.cluster);
-            self.outdated = None;
+            self.stale_namespaces = None;
             return;
         }
-        let stores = &self.context.stores;
-        let outdated = self.outdated.replace(BTreeSet::new()).unwrap_or_else(|| {
-            let nodes = stores.nodes.all();
-            self.cluster.nodes = nodes
-                .iter()
-                .flat_map(|it| place(it).node_addresses)
-                .collect();
-            self.reader.clear(&mut self.cluster);
-            let of_pods = stores
-                .pods
-                .all()
-                .into_iter()
-                .filter_map(|it| it.namespace());
-            let of_services = stores
-                .services
-                .all()
-                .into_iter()
-                .filter_map(|it| it.namespace());
-            of_pods.chain(of_services).collect()
-        });
+        let cache = &self.context.cache;
+        let outdated = self
+            .stale_namespaces
+            .replace(BTreeSet::new())
+            .unwrap_or_else(|| {
+                let nodes = cache.nodes.all();
+                self.cluster.nodes = nodes
+                    .iter()
+                    .flat_map(|it| pod_location(it).node_addresses)
+                    .collect();
+                self.reader.clear(&mut self.cluster);
+                let pod_namespaces = cache.pods.all().into_iter().filter_map(|it| it.namespace());
+                let service_namespaces = cache
+                    .services
+                    .all()
+                    .into_iter()
+                    .filter_map(|it| it.namespace());
+                pod_namespaces.chain(service_namespaces).collect()
+            });
         for name in outdated {
             self.reader.update(&self.context, &mut self.cluster, name);
         }
@@ -295,7 +299,7 @@ impl Server {
         // Drop the topics of deleted groups without publishing, so that their members keep their
         // last state.
         topics.retain(|group, topic| {
-            let participants = participants(&self.context, group);
+            let participants = participating_namespaces(&self.context, group);
             participants
                 .inspect(|it| topic.publish(&self.cluster, it, now))
                 .is_some()

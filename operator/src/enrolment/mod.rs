@@ -26,70 +26,70 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use crds::enrolment::{
-    ENROL, EnrolAnswer, EnrolRequest, GroupCertificate, MOST_WAIT_SECONDS, Refusal, WATCH,
+    ENROL, EnrolRequest, EnrolResponse, GroupCertificate, MAX_WAIT_SECONDS, RejectionBody, WATCH,
     WatchRequest,
 };
 use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::is_going;
+use operator_core::group_member::pods::is_finished_or_terminating;
 use operator_core::injection::OperatorIdentity;
 use operator_core::selection::is_gateway;
 use operator_core::sharing::GroupKey;
-use runtime::log_limiter::Seldom;
+use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::ca::AuthorityError;
+use crate::ca::CaError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
 use caller::Caller;
-use changes::Scope;
+use changes::ChangeScope;
 
-pub use bypass_pods::BypassPods;
-pub use changes::{Changes, follow};
-pub use feed::Feeds;
+pub use bypass_pods::BypassPodWatches;
+pub use changes::{ChangeNotifier, start_change_notifier};
+pub use feed::FeedHandle;
 pub use pod_events::PodEvents;
-pub use tokens::{Judgements, ReviewCache};
+pub use tokens::{ReviewCache, ReviewLimiter};
 
-const LARGEST_REQUEST: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Re-enrolment interval for a member that uses only pre-shared keys.
-const RENEWAL: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum long-poll duration, in seconds, for a member without keys.
 ///
 /// Each poll carries a report that explains why the pod is not starting. Polls go to any replica
 /// but only the leader acts on reports, so they must be frequent.
-const MOST_WAIT_WITHOUT_KEYS: u32 = 10;
+const MAX_WAIT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
 #[derive(Clone)]
-pub struct Enrolment {
+pub struct EnrolmentState {
     pub context: Context,
     /// The TLS identity that members use to verify this endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
     /// Notifies waiting requests that their configuration may have changed.
-    pub changes: Changes,
-    pub feeds: Feeds,
+    pub changes: ChangeNotifier,
+    pub feeds: FeedHandle,
     /// Watches of the pods that members exchange plaintext traffic with.
-    pub bypass_pods: BypassPods,
+    pub bypass_pods: BypassPodWatches,
     /// Publishes and deduplicates Events for pods that are waiting for keys.
     pub pod_events: PodEvents,
     /// Limits the number of concurrent TokenReviews.
-    pub judgements: Judgements,
+    pub review_limiter: ReviewLimiter,
     pub agent_reviews: ReviewCache,
     /// Rate limiter for logging unauthenticated requests.
-    pub refusals: Arc<Seldom>,
+    pub rejection_log_limiter: Arc<LogRateLimiter>,
 }
 
 /// An error response of the enrolment endpoint.
 #[derive(Debug)]
-struct Refused {
+struct EnrolmentError {
     status: StatusCode,
     reason: &'static str,
     message: String,
 }
 
-impl Refused {
+impl EnrolmentError {
     fn new(status: StatusCode, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -108,16 +108,16 @@ impl Refused {
     }
 }
 
-impl From<AuthorityError> for Refused {
-    fn from(error: AuthorityError) -> Self {
+impl From<CaError> for EnrolmentError {
+    fn from(error: CaError) -> Self {
         let message = error.to_string();
         match error {
-            AuthorityError::Issue(_) => Self::forbidden("CertificateRequest", message),
-            AuthorityError::NotInternal(_) => Self::forbidden("NotInternal", message),
-            AuthorityError::NotMade(_)
-            | AuthorityError::UserSecret(_)
-            | AuthorityError::Kubernetes(_) => Self::not_ready(message),
-            AuthorityError::Damaged { .. } => Self::new(
+            CaError::Issue(_) => Self::forbidden("CertificateRequest", message),
+            CaError::IssuanceDisabled(_) => Self::forbidden("NotInternal", message),
+            CaError::NotCreated(_) | CaError::InvalidUserSecret(_) | CaError::Kubernetes(_) => {
+                Self::not_ready(message)
+            }
+            CaError::InvalidCaSecret { .. } => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "AuthorityDamaged",
                 message,
@@ -126,9 +126,9 @@ impl From<AuthorityError> for Refused {
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for EnrolmentError {
     fn into_response(self) -> Response {
-        let body = Refusal {
+        let body = RejectionBody {
             reason: self.reason.to_owned(),
             message: self.message,
         };
@@ -136,126 +136,131 @@ impl IntoResponse for Refused {
     }
 }
 
-pub fn router(enrolment: Enrolment) -> Router {
+pub fn router(enrolment: EnrolmentState) -> Router {
     Router::new()
         .route(ENROL, post(enrol))
         .route(WATCH, post(watch))
         .route(crds::feed::PATH, post(feed::subscribe))
-        .layer(DefaultBodyLimit::max(LARGEST_REQUEST))
+        .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .route(
             node_member::CHANGES,
-            post(node::changes).layer(DefaultBodyLimit::max(node::LARGEST_REQUEST)),
+            post(node::poll_changes).layer(DefaultBodyLimit::max(node::MAX_REQUEST_BYTES)),
         )
         .with_state(enrolment)
 }
 
 async fn enrol(
-    State(enrolment): State<Enrolment>,
+    State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
     Json(request): Json<EnrolRequest>,
-) -> Result<Json<EnrolAnswer>, Refused> {
-    let caller = Caller::of(&enrolment, &headers).await;
-    let caller = caller.inspect_err(|refused| log(&enrolment, "enrol", None, Some(refused)))?;
-    let answer = issue(&enrolment, &caller, &request).await;
-    log(&enrolment, "enrol", Some(&caller), answer.as_ref().err());
-    if let Err(refused) = &answer {
+) -> Result<Json<EnrolResponse>, EnrolmentError> {
+    let caller = Caller::authenticate(&enrolment, &headers).await;
+    let caller = caller
+        .inspect_err(|rejection| record_outcome(&enrolment, "enrol", None, Some(rejection)))?;
+    let response = issue_certificates(&enrolment, &caller, &request).await;
+    record_outcome(&enrolment, "enrol", Some(&caller), response.as_ref().err());
+    if let Err(rejection) = &response {
         let events = &enrolment.context.events;
-        enrolment.pod_events.refused(events, &caller, refused);
+        enrolment
+            .pod_events
+            .report_rejection(events, &caller, rejection);
     }
-    answer.map(Json)
+    response.map(Json)
 }
 
-async fn issue(
-    enrolment: &Enrolment,
+async fn issue_certificates(
+    enrolment: &EnrolmentState,
     caller: &Caller,
     request: &EnrolRequest,
-) -> Result<EnrolAnswer, Refused> {
+) -> Result<EnrolResponse, EnrolmentError> {
     let context = &enrolment.context;
-    may_have_certificates(&caller.pod, |name| {
-        context.stores.members.get(&caller.key.namespace, name)
+    check_certificate_eligibility(&caller.pod, |name| {
+        context.cache.members.get(&caller.key.namespace, name)
     })?;
-    let pod_member = member_config::of(enrolment, caller, &request.group_ids)?;
+    let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
     let identity = pod::identity(&caller.key.name, &caller.key.namespace);
     let mut certificates = Vec::new();
-    let mut renew_after_seconds = RENEWAL.as_secs();
-    for group in pod_member.by_certificate {
+    let mut renew_after_seconds = DEFAULT_RENEWAL_INTERVAL.as_secs();
+    for group in pod_member.certificate_groups {
         let issued = context
-            .authorities
+            .ca_store
             .sign_member(&group, &request.certificate_request, &identity)
             .await?;
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
-            group: GroupKey::of(&group).directory(&caller.key.namespace),
+            group: GroupKey::from_group(&group).directory(&caller.key.namespace),
             chain: issued.chain,
-            trust: issued.trust,
+            trust: issued.ca_bundle,
         });
     }
-    Ok(EnrolAnswer {
-        configured: pod_member.configured,
+    Ok(EnrolResponse {
+        configured: pod_member.response,
         certificates,
         renew_after_seconds,
-        authorities: enrolment.identity.borrow().authorities.clone(),
+        authorities: enrolment.identity.borrow().ca_fingerprints.clone(),
     })
 }
 
 /// Checks that a pod may receive certificates for its own name. The pod must not be terminated or
 /// terminating, and no gateway may use the same name.
-fn may_have_certificates(
+fn check_certificate_eligibility(
     pod: &Pod,
-    member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
-) -> Result<(), Refused> {
-    if is_going(pod) {
+    find_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
+) -> Result<(), EnrolmentError> {
+    if is_finished_or_terminating(pod) {
         let message = "the pod has terminated or is being deleted";
-        return Err(Refused::forbidden("PodEnds", message));
+        return Err(EnrolmentError::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    if member(name).is_some_and(|member| is_gateway(&member)) {
+    if find_member(name).is_some_and(|find_member| is_gateway(&find_member)) {
         let message = format!(
             "GroupMember `{name}` belongs to a gateway or VM with the same name as this pod; rename the pod"
         );
-        return Err(Refused::forbidden("NameInUse", message));
+        return Err(EnrolmentError::forbidden("NameInUse", message));
     }
     Ok(())
 }
 
 async fn watch(
-    State(enrolment): State<Enrolment>,
+    State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
     Json(request): Json<WatchRequest>,
-) -> Result<Response, Refused> {
+) -> Result<Response, EnrolmentError> {
     let context = &enrolment.context;
-    let caller = Caller::of(&enrolment, &headers).await;
-    let mut caller = caller.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
+    let caller = Caller::authenticate(&enrolment, &headers).await;
+    let mut caller = caller
+        .inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
     let report = request.report.clone().within_limits();
     enrolment
         .pod_events
-        .report(&context.events, &caller, &report);
-    let held = report.group_ids();
-    context.reports.put(caller.key.clone(), report);
-    let mut wait = longest_wait(&request);
+        .report_missing_keys(&context.events, &caller, &report);
+    let group_ids = report.group_ids();
+    context.reports.record(caller.key.clone(), report);
+    let mut wait = long_poll_timeout(&request);
     if !enrolment.feeds.is_serving() {
-        wait = wait.min(FOLLOWER_WAIT);
+        wait = wait.min(MAX_FOLLOWER_WAIT);
     }
     let deadline = Instant::now() + wait;
-    let mut listeners = enrolment.changes.listeners();
-    listeners.add(Scope::Pod(caller.key.uid.clone()));
+    let mut subscription = enrolment.changes.new_subscription();
+    subscription.subscribe(ChangeScope::Pod(caller.key.uid.clone()));
     loop {
         caller.refresh(context);
-        match member_config::watch(&enrolment, &caller, &held, &mut listeners) {
-            Ok(pod_member) if !pod_member.configured.is_of(&request.revision) => {
-                return Ok(Json(pod_member.configured).into_response());
+        match member_config::build_and_subscribe(&enrolment, &caller, &group_ids, &mut subscription)
+        {
+            Ok(pod_member) if !pod_member.response.matches_revision(&request.revision) => {
+                return Ok(Json(pod_member.response).into_response());
             }
             Ok(_) => {}
             // If no configuration can be built yet, keep waiting. The pod continues with its
             // current configuration.
-            Err(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {}
-            Err(refused) => {
-                log(&enrolment, "watch", Some(&caller), Some(&refused));
-                return Err(refused);
+            Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
+            Err(rejection) => {
+                record_outcome(&enrolment, "watch", Some(&caller), Some(&rejection));
+                return Err(rejection);
             }
         }
-        if timeout_at(deadline, listeners.next()).await.is_err() {
+        if timeout_at(deadline, subscription.changed()).await.is_err() {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
     }
@@ -263,59 +268,59 @@ async fn watch(
 
 /// Maximum long-poll duration on a follower. Only the leader writes reports to the status, so
 /// members must poll again to reach it.
-const FOLLOWER_WAIT: Duration = Duration::from_secs(60);
+const MAX_FOLLOWER_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns how long a member's long poll may wait for a configuration change before the member
 /// reports again.
-fn longest_wait(request: &WatchRequest) -> Duration {
+fn long_poll_timeout(request: &WatchRequest) -> Duration {
     let groups = &request.report.groups;
     // A member that has just started reports no groups yet.
     let has_keys = !groups.is_empty() && groups.iter().all(|group| group.registered);
-    let most = if has_keys {
-        MOST_WAIT_SECONDS
+    let max_seconds = if has_keys {
+        MAX_WAIT_SECONDS
     } else {
-        MOST_WAIT_WITHOUT_KEYS
+        MAX_WAIT_SECONDS_WITHOUT_KEYS
     };
-    Duration::from_secs(request.wait_seconds.clamp(1, most).into())
+    Duration::from_secs(request.wait_seconds.clamp(1, max_seconds).into())
 }
 
-fn log(
-    enrolment: &Enrolment,
+fn record_outcome(
+    enrolment: &EnrolmentState,
     request: &'static str,
     caller: Option<&Caller>,
-    refused: Option<&Refused>,
+    rejection: Option<&EnrolmentError>,
 ) {
-    let outcome = refused.map_or("Accepted", |refused| refused.reason);
+    let outcome = rejection.map_or("Accepted", |rejection| rejection.reason);
     let label = EnrolmentLabel { request, outcome };
     let metrics = &enrolment.context.metrics;
     metrics.enrolments.get_or_create(&label).inc();
     let (namespace, pod) = caller.map_or(("", ""), |caller| {
         (caller.key.namespace.as_str(), caller.key.name.as_str())
     });
-    match refused {
+    match rejection {
         None => tracing::info!(request, namespace, pod, "member enrolled"),
-        Some(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {
+        Some(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
             tracing::debug!(
                 request,
                 namespace,
                 pod,
-                message = refused.message,
+                message = rejection.message,
                 "enrolment request cannot be served yet"
             );
         }
-        Some(refused) => {
+        Some(rejection) => {
             // Any client can send unauthenticated requests, so log at most one per second.
             let left_out = match caller {
                 Some(_) => Some(0),
-                None => enrolment.refusals.admit(runtime::clock::now()),
+                None => enrolment.rejection_log_limiter.admit(runtime::clock::now()),
             };
             if let Some(left_out) = left_out {
                 tracing::warn!(
                     request,
                     namespace,
                     pod,
-                    reason = refused.reason,
-                    message = refused.message,
+                    reason = rejection.reason,
+                    message = rejection.message,
                     left_out,
                     "enrolment request refused"
                 );
@@ -332,8 +337,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_pod_gets_a_certificate_after_its_end_or_for_the_name_of_a_gateway() {
-        let judge = |metadata: serde_json::Value, phase: &str, kind: &str| {
+    fn rejects_terminated_pod_and_gateway_name() {
+        let check = |metadata: serde_json::Value, phase: &str, kind: &str| {
             let pod = json!({ "metadata": metadata, "status": { "phase": phase } });
             let pod: Pod = serde_json::from_value(pod).expect("a pod");
             let member: GroupMember = serde_json::from_value(json!({
@@ -351,19 +356,19 @@ mod tests {
             }))
             .expect("a GroupMember");
             let find = |name: &str| (name == "edge").then(|| Arc::new(member));
-            may_have_certificates(&pod, find).map_err(|refused| refused.reason)
+            check_certificate_eligibility(&pod, find).map_err(|rejection| rejection.reason)
         };
         let named = |name: &str| json!({ "name": name });
-        let going = json!({ "name": "web", "deletionTimestamp": "2030-01-01T00:00:00Z" });
-        assert_eq!(judge(named("web"), "Running", "Gateway"), Ok(()));
-        assert_eq!(judge(named("edge"), "Running", "Ready"), Ok(()));
-        assert_eq!(judge(named("edge"), "Running", "Gateway"), Err("NameInUse"));
-        assert_eq!(judge(named("web"), "Failed", "Ready"), Err("PodEnds"));
-        assert_eq!(judge(going, "Running", "Ready"), Err("PodEnds"));
+        let terminating = json!({ "name": "web", "deletionTimestamp": "2030-01-01T00:00:00Z" });
+        assert_eq!(check(named("web"), "Running", "Gateway"), Ok(()));
+        assert_eq!(check(named("edge"), "Running", "Ready"), Ok(()));
+        assert_eq!(check(named("edge"), "Running", "Gateway"), Err("NameInUse"));
+        assert_eq!(check(named("web"), "Failed", "Ready"), Err("PodEnds"));
+        assert_eq!(check(terminating, "Running", "Ready"), Err("PodEnds"));
     }
 
     #[test]
-    fn a_report_says_no_more_than_a_status_can_hold() {
+    fn report_is_truncated_to_fit_status() {
         let group = GroupReport {
             reason: "\u{e9}".repeat(5_000),
             ..GroupReport::default()
@@ -374,17 +379,17 @@ mod tests {
             groups: vec![group; 9_000],
             ..MemberReport::default()
         };
-        let octets = serde_json::to_vec(&report.within_limits()).expect("JSON");
-        assert!(octets.len() < 20_000, "{}", octets.len());
-        let honest = MemberReport {
+        let bytes = serde_json::to_vec(&report.within_limits()).expect("JSON");
+        assert!(bytes.len() < 20_000, "{}", bytes.len());
+        let well_formed = MemberReport {
             version: "0.1.0".to_owned(),
             ..MemberReport::default()
         };
-        assert_eq!(honest.clone().within_limits(), honest);
+        assert_eq!(well_formed.clone().within_limits(), well_formed);
     }
 
     #[test]
-    fn a_member_without_keys_reports_again_soon() {
+    fn member_without_keys_gets_short_poll_timeout() {
         let wait = |registered: &[bool], wait_seconds| {
             let groups = registered.iter().map(|registered| GroupReport {
                 registered: *registered,
@@ -399,7 +404,7 @@ mod tests {
                 wait_seconds,
                 report,
             };
-            longest_wait(&request).as_secs()
+            long_poll_timeout(&request).as_secs()
         };
         assert_eq!(wait(&[true, true], 60), 60);
         assert_eq!(wait(&[true, false], 60), 10);

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 
 use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
-use operator_core::group_member::pods::{addresses, has_ended};
+use operator_core::group_member::pods::{addresses, is_finished};
 use operator_core::labels;
-use operator_core::network_policies::{PolicyPod, allowed, depends_on};
+use operator_core::network_policies::{PolicyPod, allowed_traffic, depends_on_namespace};
 
-use super::Refused;
+use super::EnrolmentError;
 use super::caller::Caller;
-use super::changes::{Listeners, Scope};
-use crate::cluster_cache::Stores;
+use super::changes::{ChangeScope, ChangeSubscription};
+use crate::cluster_cache::ClusterCache;
 use crate::sharing::namespace_labels;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
@@ -20,47 +20,49 @@ use crate::sharing::namespace_labels;
 /// Returns `None` if none of its GroupMembers enables enforcement, or if its member is too old to
 /// support it. `namespaces` returns all namespaces that participate in the pod's groups, including
 /// its own.
-pub(super) fn of<'a>(
-    stores: &Stores,
+pub(super) fn resolve_for_pod<'a>(
+    cache: &ClusterCache,
     caller: &Caller,
     members: &[&GroupMember],
     namespaces: impl FnOnce() -> &'a BTreeSet<String>,
-    listeners: &mut Listeners,
-) -> Result<Option<NetworkPolicies>, Refused> {
+    subscription: &mut ChangeSubscription,
+) -> Result<Option<NetworkPolicies>, EnrolmentError> {
     let mut members = members.iter();
     let enforced = members.any(|it| it.spec.network_policies == NetworkPolicyMode::Enforce);
     if !enforced || !caller.enforces_network_policies {
         return Ok(None);
     }
     let namespace = caller.key.namespace.as_str();
-    let all = stores.namespaces.as_ref();
-    if all.is_some_and(|all| all.get_global(namespace).is_none()) {
-        return Err(Refused::not_ready(
+    let namespace_store = cache.namespaces.as_ref();
+    if namespace_store
+        .is_some_and(|namespace_store| namespace_store.get_cluster_scoped(namespace).is_none())
+    {
+        return Err(EnrolmentError::not_ready(
             "the labels of the namespace have not been synced yet; the member will retry",
         ));
     }
-    let policies = stores.network_policies.within(namespace);
+    let policies = cache.network_policies.in_namespace(namespace);
     if policies.is_empty() {
         return Ok(Some(NetworkPolicies::default()));
     }
     let namespaces: BTreeMap<&str, _> = namespaces()
         .iter()
-        .map(|name| (name.as_str(), namespace_labels(stores, name)))
+        .map(|name| (name.as_str(), namespace_labels(cache, name)))
         .filter(|(name, labels)| {
             policies
                 .iter()
-                .any(|it| depends_on(&caller.pod, it, name, labels))
+                .any(|it| depends_on_namespace(&caller.pod, it, name, labels))
         })
         .collect();
     let mut all_pods = Vec::new();
     for &name in namespaces.keys() {
-        listeners.add(Scope::Namespace(name.to_owned()));
-        all_pods.extend(stores.pods.within(name));
+        subscription.subscribe(ChangeScope::Namespace(name.to_owned()));
+        all_pods.extend(cache.pods.in_namespace(name));
     }
     let pods: Vec<(_, _, Vec<IpAddr>)> = all_pods
         .iter()
         .filter_map(|pod| Some((pod, namespaces.get(pod.metadata.namespace.as_deref()?)?)))
-        .filter(|(pod, _)| labels::role(&pod.metadata) == Some(labels::MEMBER) && !has_ended(pod))
+        .filter(|(pod, _)| labels::role(&pod.metadata) == Some(labels::MEMBER) && !is_finished(pod))
         .map(|(pod, namespace)| (pod, namespace, addresses(pod)))
         .collect();
     let members: Vec<PolicyPod<'_>> = pods
@@ -71,11 +73,11 @@ pub(super) fn of<'a>(
             namespace,
         })
         .collect();
-    let own = PolicyPod {
+    let caller_pod = PolicyPod {
         pod: &caller.pod,
         addresses: &addresses(&caller.pod),
-        namespace: &namespace_labels(stores, namespace),
+        namespace: &namespace_labels(cache, namespace),
     };
     let policies = policies.iter().map(AsRef::as_ref);
-    Ok(Some(allowed(own, policies, &members)))
+    Ok(Some(allowed_traffic(caller_pod, policies, &members)))
 }

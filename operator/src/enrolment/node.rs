@@ -8,40 +8,45 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use crds::node_member::{ANNOTATION, CHANGES_WAIT_SECONDS, Changes, Joining, PodName, Running};
+use crds::node_member::{
+    ANNOTATION, CHANGES_WAIT_SECONDS, Changes, JoiningPod, PodName, RunningPods,
+};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{addresses, has_member_on_node, is_going};
+use operator_core::group_member::pods::{
+    addresses, has_member_on_node, is_finished_or_terminating,
+};
 
-use super::changes::TOGETHER;
-use super::{Enrolment, Refused, caller, log};
+use super::changes::DEBOUNCE_INTERVAL;
+use super::{EnrolmentError, EnrolmentState, caller, record_outcome};
 use crate::context::Context;
-use crate::watch_store::{Key, news};
+use crate::watch_store::{IndexKey, wait_for_change};
 
 /// Request body limit, large enough for 500 pods with names of maximum length.
-pub(super) const LARGEST_REQUEST: usize = 256 << 10;
+pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;
 
-pub(super) async fn changes(
-    State(enrolment): State<Enrolment>,
+pub(super) async fn poll_changes(
+    State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
-    Json(mut running): Json<Running>,
-) -> Result<Response, Refused> {
-    let node = caller::agent(&enrolment, &headers).await;
-    let node = node.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
+    Json(mut running): Json<RunningPods>,
+) -> Result<Response, EnrolmentError> {
+    let node = caller::authenticate_agent(&enrolment, &headers).await;
+    let node =
+        node.inspect_err(|rejection| record_outcome(&enrolment, "watch", None, Some(rejection)))?;
     let context = &enrolment.context;
-    let mut touched = context.stores.pods.touched();
-    let some = async {
+    let mut pod_events = context.cache.pods.subscribe();
+    let next_changes = async {
         loop {
-            let changes = of_node(context, &node, &mut running.pods).await;
+            let changes = changes_for_node(context, &node, &mut running.pods).await;
             if changes != Changes::default() {
                 return changes;
             }
-            news(&mut touched, |touch| is_on(touch.object(), &node)).await;
-            tokio::time::sleep(TOGETHER).await;
-            touched = touched.resubscribe();
+            wait_for_change(&mut pod_events, |event| is_on_node(event.object(), &node)).await;
+            tokio::time::sleep(DEBOUNCE_INTERVAL).await;
+            pod_events = pod_events.resubscribe();
         }
     };
-    match tokio::time::timeout(Duration::from_secs(CHANGES_WAIT_SECONDS), some).await {
+    match tokio::time::timeout(Duration::from_secs(CHANGES_WAIT_SECONDS), next_changes).await {
         Ok(changes) => Ok(Json(changes).into_response()),
         Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),
     }
@@ -49,23 +54,23 @@ pub(super) async fn changes(
 
 /// Computes which pods on `node` must join or leave. Deleted pods are removed from `running`, so
 /// that each is looked up only once.
-async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
+async fn changes_for_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
     let all = context
-        .stores
+        .cache
         .pods
-        .find(&Key::Node(node.to_owned()))
+        .by_index(&IndexKey::Node(node.to_owned()))
         .into_iter();
-    let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on(pod, node)).collect();
+    let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on_node(pod, node)).collect();
     let by_uid = members.iter().map(|pod| (pod.metadata.uid.as_deref(), pod));
-    let mut lacking: BTreeMap<_, _> = by_uid.collect();
+    let mut not_running: BTreeMap<_, _> = by_uid.collect();
     let unknown: Vec<_> = running
         .iter()
-        .filter(|pod| lacking.remove(&Some(pod.uid.as_str())).is_none())
+        .filter(|pod| not_running.remove(&Some(pod.uid.as_str())).is_none())
         .collect();
     let mut changes = Changes {
-        join: lacking
+        join: not_running
             .into_values()
-            .filter_map(|pod| joining(pod))
+            .filter_map(|pod| join_instruction(pod))
             .collect(),
         leave: Vec::new(),
     };
@@ -75,7 +80,7 @@ async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> C
         // be stale.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
         match pods.get_opt(&pod.name).await {
-            Ok(Some(now)) if has_left(&now, pod, node) => changes.leave.push(pod.clone()),
+            Ok(Some(current)) if has_left(&current, pod, node) => changes.leave.push(pod.clone()),
             Ok(None) => deleted.push(pod.clone()),
             Ok(Some(_)) | Err(_) => {}
         }
@@ -84,7 +89,7 @@ async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> C
     changes
 }
 
-fn name(pod: &Pod) -> PodName {
+fn pod_name(pod: &Pod) -> PodName {
     PodName {
         namespace: pod.namespace().unwrap_or_default(),
         name: pod.name_any(),
@@ -92,29 +97,32 @@ fn name(pod: &Pod) -> PodName {
     }
 }
 
-fn is_on(pod: &Pod, node: &str) -> bool {
+fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|it| it.node_name.as_deref()) == Some(node)
 }
 
-fn is_member_on(pod: &Pod, node: &str) -> bool {
-    is_on(pod, node) && has_member_on_node(pod)
+fn is_member_on_node(pod: &Pod, node: &str) -> bool {
+    is_on_node(pod, node) && has_member_on_node(pod)
 }
 
 /// Returns whether `current` is the same pod as `pod`, still runs on `node`, and should no longer
 /// have a member.
-fn has_left(now: &Pod, pod: &PodName, node: &str) -> bool {
-    name(now) == *pod && is_on(now, node) && !is_member_on(now, node)
+fn has_left(current: &Pod, pod: &PodName, node: &str) -> bool {
+    pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
 }
 
 /// Builds the join instruction for a pod. Returns `None` if the pod uses the host network, has no
 /// address, or is terminating.
-fn joining(pod: &Pod) -> Option<Joining> {
+fn join_instruction(pod: &Pod) -> Option<JoiningPod> {
     let addresses = addresses(pod);
-    if is_going(pod) || addresses.is_empty() || pod.spec.as_ref()?.host_network == Some(true) {
+    if is_finished_or_terminating(pod)
+        || addresses.is_empty()
+        || pod.spec.as_ref()?.host_network == Some(true)
+    {
         return None;
     }
-    Some(Joining {
-        pod: name(pod),
+    Some(JoiningPod {
+        pod: pod_name(pod),
         addresses,
         member: serde_json::from_str(pod.annotations().get(ANNOTATION)?).ok()?,
     })
@@ -127,9 +135,9 @@ mod tests {
     use super::*;
 
     fn pod(change: impl FnOnce(&mut Value)) -> Pod {
-        let told = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
+        let annotation = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
         let mut pod = json!({
-            "metadata": { "namespace": "shop", "name": "web", "uid": "7", "annotations": { ANNOTATION: told } },
+            "metadata": { "namespace": "shop", "name": "web", "uid": "7", "annotations": { ANNOTATION: annotation } },
             "spec": { "nodeName": "node-1", "containers": [] },
             "status": { "phase": "Running", "podIP": "10.1.0.3" },
         });
@@ -138,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn only_pods_that_run_in_a_network_of_their_own_join() {
-        let joins = joining(&pod(|_| ())).expect("a running pod joins");
+    fn only_running_pods_without_host_network_join() {
+        let joins = join_instruction(&pod(|_| ())).expect("a running pod joins");
         assert_eq!(joins.pod.to_string(), "shop/web/7");
         assert_eq!(joins.member.interfaces, ["eth0"]);
         for (part, field, value) in [
@@ -152,18 +160,22 @@ mod tests {
                 json!("2030-01-01T00:00:00Z"),
             ),
         ] {
-            assert_eq!(joining(&pod(|it| it[part][field] = value)), None, "{field}");
+            assert_eq!(
+                join_instruction(&pod(|it| it[part][field] = value)),
+                None,
+                "{field}"
+            );
         }
     }
 
     #[test]
-    fn only_the_very_pod_without_its_annotation_leaves() {
+    fn pod_leaves_only_if_uid_matches_and_annotation_is_removed() {
         let member = pod(|_| ());
         let plain = pod(|it| it["metadata"]["annotations"] = Value::Null);
-        assert!(has_left(&plain, &name(&member), "node-1"));
-        assert!(!has_left(&member, &name(&member), "node-1"));
-        assert!(!has_left(&plain, &name(&member), "node-2"));
+        assert!(has_left(&plain, &pod_name(&member), "node-1"));
+        assert!(!has_left(&member, &pod_name(&member), "node-1"));
+        assert!(!has_left(&plain, &pod_name(&member), "node-2"));
         let earlier = pod(|it| it["metadata"]["uid"] = json!("6"));
-        assert!(!has_left(&plain, &name(&earlier), "node-1"));
+        assert!(!has_left(&plain, &pod_name(&earlier), "node-1"));
     }
 }

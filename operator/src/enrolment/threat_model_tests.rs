@@ -14,13 +14,13 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::cli::Arguments;
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 use crate::metrics::Metrics;
 use crate::threat_model;
 
-const SECTION: &str = "## Who gets a member's certificate from the operator";
-const NAMESPACE: &str = "/api/v1/namespaces/wan";
-const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
+const THREAT_MODEL_SECTION: &str = "## Who gets a member's certificate from the operator";
+const CORE_API_PATH: &str = "/api/v1/namespaces/wan";
+const GETVPN_API_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
 
 /// Builds an unsigned service account token for the pod `name`.
 fn token(name: &str, audience: &str) -> String {
@@ -33,8 +33,8 @@ fn token(name: &str, audience: &str) -> String {
 
 /// Sets up an API server with the group `news`, a key server, GroupMembers, pods and their
 /// TokenReview responses. Also returns the name of a pod whose member runs in the node agent.
-fn cluster() -> (ApiServer, String) {
-    let server = ApiServer::default();
+fn set_up_cluster() -> (FakeApiServer, String) {
+    let server = FakeApiServer::default();
     let put = |path: String, object: Value| drop(server.put(&path, object));
     let resource = |kind: &str, name: &str, spec: Value| {
         json!({
@@ -44,10 +44,10 @@ fn cluster() -> (ApiServer, String) {
     };
     let spec = json!({ "groupID": 1, "keyServers": { "replicas": 1 } });
     let group = resource("GetVpnGroup", "news", spec);
-    put(format!("{RESOURCES}/getvpngroups/news"), group);
+    put(format!("{GETVPN_API_PATH}/getvpngroups/news"), group);
     let web = json!({ "groupRef": { "name": "news" }, "podSelector": { "matchLabels": { "app": "web" } } });
     let web = resource("GroupMember", "web", web);
-    put(format!("{RESOURCES}/groupmembers/web"), web);
+    put(format!("{GETVPN_API_PATH}/groupmembers/web"), web);
     let mut edge = resource(
         "GroupMember",
         "edge",
@@ -57,7 +57,7 @@ fn cluster() -> (ApiServer, String) {
         "type": "Gateway", "status": "True", "reason": "Certified", "message": "",
         "lastTransitionTime": "2030-01-01T00:00:00Z",
     }] });
-    put(format!("{RESOURCES}/groupmembers/edge"), edge);
+    put(format!("{GETVPN_API_PATH}/groupmembers/edge"), edge);
     let pod = |name: &str, labels: Value, phase: &str| {
         let privileged = json!({ "capabilities": { "add": ["NET_ADMIN"] } });
         let sidecar = json!({ "name": pod::CONTAINER, "securityContext": (name != "bare").then_some(privileged) });
@@ -67,8 +67,8 @@ fn cluster() -> (ApiServer, String) {
             "spec": { "initContainers": [sidecar], "containers": [] },
             "status": { "phase": phase, "podIP": "10.0.0.7", "podIPs": [{ "ip": "10.0.0.7" }] },
         });
-        let made = server.put(&format!("{NAMESPACE}/pods/{name}"), object);
-        made["metadata"]["uid"].clone()
+        let created = server.put(&format!("{CORE_API_PATH}/pods/{name}"), object);
+        created["metadata"]["uid"].clone()
     };
     let key_server = json!(operator_core::labels::key_servers("news"));
     pod("news-ks-0", key_server, "Running");
@@ -87,7 +87,7 @@ fn cluster() -> (ApiServer, String) {
             uid = json!("that of an earlier pod");
         }
         let token = token(name, pod::TOKEN_AUDIENCE);
-        let known = json!({ "status": {
+        let review = json!({ "status": {
             "authenticated": true,
             "audiences": [pod::TOKEN_AUDIENCE],
             "user": {
@@ -100,10 +100,10 @@ fn cluster() -> (ApiServer, String) {
         } });
         put(
             format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
-            known,
+            review,
         );
     }
-    let placed = json!({
+    let node_pod = json!({
         "metadata": {
             "name": "placed", "namespace": "wan", "labels": member("web"),
             "annotations": { ANNOTATION: "{}" },
@@ -112,11 +112,11 @@ fn cluster() -> (ApiServer, String) {
         // The member starts before the pod's containers, so only the node knows the pod's address.
         "status": { "phase": "Pending" },
     });
-    let placed = server.put(&format!("{NAMESPACE}/pods/placed"), placed);
+    let node_pod = server.put(&format!("{CORE_API_PATH}/pods/placed"), node_pod);
     for (name, node) in [("agent", "node-1"), ("stranger", "node-2")] {
         let account = format!("system:serviceaccount:getvpn-system:{SERVICE_ACCOUNT}");
         let extra = json!({ "authentication.kubernetes.io/node-name": [node] });
-        let known = json!({ "status": {
+        let review = json!({ "status": {
             "authenticated": true,
             "audiences": [pod::TOKEN_AUDIENCE],
             "user": { "username": account, "extra": extra },
@@ -124,10 +124,10 @@ fn cluster() -> (ApiServer, String) {
         let token = token(name, pod::TOKEN_AUDIENCE);
         put(
             format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
-            known,
+            review,
         );
     }
-    let uid = placed["metadata"]["uid"]
+    let uid = node_pod["metadata"]["uid"]
         .as_str()
         .expect("the pod has a UID");
     (server, format!("wan/placed/{uid}"))
@@ -135,33 +135,35 @@ fn cluster() -> (ApiServer, String) {
 
 /// Maps a caller in the threat model to the token it presents and the pod name it requests a
 /// certificate for.
-fn asks(who: &str) -> (Option<String>, &'static str) {
-    let own = |name: &'static str| (Some(token(name, pod::TOKEN_AUDIENCE)), name);
-    match who {
-        "the agent of a node for a pod there that has no sidecar" => (own("agent").0, "placed"),
-        "the same for a pod of another node" => (own("stranger").0, "placed"),
-        "a pod that asks as an agent would" => (own("web-0").0, "placed"),
-        "a pod that a GroupMember chooses" => own("web-0"),
-        "the same for the name of another pod" => (own("web-0").0, "web-1"),
-        "a pod that no GroupMember chooses" => own("other"),
-        "a pod with the name of a gateway" => own("edge"),
-        "a chosen pod without a working sidecar" => own("bare"),
-        "a pod whose member runs on its node, with its own token" => own("own-token"),
-        "a pod that has ended" => own("ended"),
-        "a pod that was made again since its token" => own("again"),
+fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
+    let with_own_token = |name: &'static str| (Some(token(name, pod::TOKEN_AUDIENCE)), name);
+    match caller {
+        "the agent of a node for a pod there that has no sidecar" => {
+            (with_own_token("agent").0, "placed")
+        }
+        "the same for a pod of another node" => (with_own_token("stranger").0, "placed"),
+        "a pod that asks as an agent would" => (with_own_token("web-0").0, "placed"),
+        "a pod that a GroupMember chooses" => with_own_token("web-0"),
+        "the same for the name of another pod" => (with_own_token("web-0").0, "web-1"),
+        "a pod that no GroupMember chooses" => with_own_token("other"),
+        "a pod with the name of a gateway" => with_own_token("edge"),
+        "a chosen pod without a working sidecar" => with_own_token("bare"),
+        "a pod whose member runs on its node, with its own token" => with_own_token("own-token"),
+        "a pod that has ended" => with_own_token("ended"),
+        "a pod that was made again since its token" => with_own_token("again"),
         "a pod with a token for the API server" => {
             let audience = "https://kubernetes.default.svc";
             (Some(token("web-0", audience)), "web-0")
         }
-        "somebody with a token that the API server does not know" => own("made-up"),
+        "somebody with a token that the API server does not know" => with_own_token("made-up"),
         "somebody without a token" => (None, "web-0"),
         other => panic!("no test case for threat model row `{other}`"),
     }
 }
 
 #[tokio::test]
-async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
-    let (server, placed) = cluster();
+async fn certificate_issuance_matches_threat_model() {
+    let (server, node_pod) = set_up_cluster();
     let arguments = "operator --webhook disabled --watch-namespace wan";
     let arguments = Arguments::parse_from(arguments.split(' '));
     let (metrics, _) = Metrics::new(|_| {});
@@ -173,35 +175,35 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         metrics,
         &mut tasks,
     );
-    tokio::time::timeout(Duration::from_secs(30), context.stores.ready())
+    tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
         .await
         .expect("listed");
-    let authorities = &context.authorities;
-    let made = authorities.get_or_make("wan", "news").await;
-    made.expect("the group's CAs are created");
+    let ca_store = &context.ca_store;
+    let created = ca_store.get_or_create("wan", "news").await;
+    created.expect("the group's CAs are created");
     let identity = OperatorIdentity {
         name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
-        authorities: Vec::new(),
+        ca_fingerprints: Vec::new(),
     };
-    let endpoint = router(Enrolment {
+    let endpoint = router(EnrolmentState {
         context,
         identity: watch::channel(Arc::new(identity)).1,
-        changes: Changes::default(),
-        feeds: super::Feeds::default(),
-        bypass_pods: BypassPods::default(),
+        changes: ChangeNotifier::default(),
+        feeds: super::FeedHandle::default(),
+        bypass_pods: BypassPodWatches::default(),
         pod_events: PodEvents::default(),
-        judgements: Judgements::default(),
+        review_limiter: ReviewLimiter::default(),
         agent_reviews: ReviewCache::default(),
-        refusals: Arc::default(),
+        rejection_log_limiter: Arc::default(),
     });
     let client = Client::new(endpoint, "wan");
-    let rows = threat_model::table(SECTION);
+    let rows = threat_model::parse_table(THREAT_MODEL_SECTION);
     assert!(rows.len() >= 12, "{} rows", rows.len());
-    for (who, told) in rows {
-        let [told] = told[..] else {
-            panic!("{who}: expected exactly one result column");
+    for (caller, is_allowed) in rows {
+        let [is_allowed] = is_allowed[..] else {
+            panic!("{caller}: expected exactly one result column");
         };
-        let (token, name) = asks(&who);
+        let (token, name) = credentials_for(&caller);
         let identity = pod::identity(name, "wan");
         let key = KeyPair::generate().expect("a key");
         let parameters = CertificateParams::new(vec![identity]).expect("a name");
@@ -211,28 +213,36 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
             certificate_request: request.pem().expect("PEM"),
             group_ids: Vec::new(),
         };
-        let mut asked = Request::post(ENROL).header("content-type", "application/json");
+        let mut http_request = Request::post(ENROL).header("content-type", "application/json");
         if let Some(token) = token {
-            asked = asked.header("authorization", format!("Bearer {token}"));
+            http_request = http_request.header("authorization", format!("Bearer {token}"));
         }
         if name == "placed" {
-            asked = asked
-                .header(FOR_POD, &placed)
+            http_request = http_request
+                .header(FOR_POD, &node_pod)
                 .header(POD_ADDRESSES, "10.0.0.8");
         }
         let body = serde_json::to_vec(&request).expect("JSON");
-        let asked = asked.body(Body::from(body)).expect("a request");
-        let answer = client.send(asked).await.expect("a response");
-        let status = answer.status();
+        let http_request = http_request.body(Body::from(body)).expect("a request");
+        let response = client.send(http_request).await.expect("a response");
+        let status = response.status();
         // Require a definite rejection. A 503 would not show whether the caller is authorized.
-        let refusals = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
-        let body = answer.into_body().collect_bytes().await.expect("a body");
-        let words = String::from_utf8_lossy(&body);
+        let rejection_codes = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
+        let body = response.into_body().collect_bytes().await.expect("a body");
+        let body_text = String::from_utf8_lossy(&body);
         assert!(
-            status == StatusCode::OK || refusals.contains(&status),
-            "{who}: {status}: {words}"
+            status == StatusCode::OK || rejection_codes.contains(&status),
+            "{caller}: {status}: {body_text}"
         );
-        assert_eq!(status == StatusCode::OK, told, "{who}: {words}");
-        assert_eq!(words.contains("BEGIN CERTIFICATE"), told, "{who}");
+        assert_eq!(
+            status == StatusCode::OK,
+            is_allowed,
+            "{caller}: {body_text}"
+        );
+        assert_eq!(
+            body_text.contains("BEGIN CERTIFICATE"),
+            is_allowed,
+            "{caller}"
+        );
     }
 }

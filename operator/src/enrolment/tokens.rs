@@ -15,14 +15,14 @@ use runtime::tls::fingerprint;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use super::Refused;
+use super::EnrolmentError;
 
 /// Maximum number of concurrent TokenReviews per replica.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REVIEWS: usize = 16;
 /// Timeout of a TokenReview, including queueing. It is shorter than the member's request timeout.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Tolerance in the token expiry check, in case the operator's clock is ahead of the API server's.
-const LEEWAY: Duration = Duration::from_secs(600);
+const CLOCK_SKEW_LEEWAY: Duration = Duration::from_secs(600);
 
 /// Time for which the TokenReview result of a node agent is cached. An agent sends the same token
 /// for all pods on its node.
@@ -48,27 +48,27 @@ impl ReviewCache {
 
 /// Limits the number of concurrent TokenReviews. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct Judgements(Arc<Semaphore>);
+pub struct ReviewLimiter(Arc<Semaphore>);
 
-impl Default for Judgements {
+impl Default for ReviewLimiter {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(AT_ONCE)))
+        Self(Arc::new(Semaphore::new(MAX_CONCURRENT_REVIEWS)))
     }
 }
 
-impl Judgements {
+impl ReviewLimiter {
     /// Runs `review` once a permit is available. Fails with a retryable error after
     /// `REVIEW_TIMEOUT`.
-    pub(super) async fn in_turn<T>(
+    pub(super) async fn run<T>(
         &self,
-        judgement: impl Future<Output = T>,
-    ) -> Result<T, Refused> {
-        let turn = async {
-            let _place = self.0.acquire().await;
-            judgement.await
+        review: impl Future<Output = T>,
+    ) -> Result<T, EnrolmentError> {
+        let limited = async {
+            let _permit = self.0.acquire().await;
+            review.await
         };
-        tokio::time::timeout(PATIENCE, turn).await.map_err(|_| {
-            Refused::not_ready(
+        tokio::time::timeout(REVIEW_TIMEOUT, limited).await.map_err(|_| {
+            EnrolmentError::not_ready(
                 "TokenReview timed out: the API server is slow or too many reviews are queued; retry later",
             )
         })
@@ -78,26 +78,26 @@ impl Judgements {
 /// Rejects a token that is not a JWT (RFC 7519), has the wrong audience, or has expired at `now`
 /// (time since the Unix epoch). The claims are not verified, so a token that passes still needs a
 /// TokenReview.
-pub(super) fn check(token: &str, now: Duration) -> Result<(), String> {
-    let claims = claims(token).ok_or("the token is not a service account token")?;
+pub(super) fn precheck(token: &str, now: Duration) -> Result<(), String> {
+    let claims = decode_claims(token).ok_or("the token is not a service account token")?;
     let audience = &claims["aud"];
-    let mut several = audience.as_array().into_iter().flatten();
-    if audience != TOKEN_AUDIENCE && !several.any(|one| one == TOKEN_AUDIENCE) {
+    let mut audiences = audience.as_array().into_iter().flatten();
+    if audience != TOKEN_AUDIENCE && !audiences.any(|entry| entry == TOKEN_AUDIENCE) {
         return Err(format!(
             "the token is not for the audience `{TOKEN_AUDIENCE}`"
         ));
     }
-    let end = claims["exp"]
+    let expiry = claims["exp"]
         .as_f64()
         .ok_or("the token has no `exp` claim")?;
-    if end + LEEWAY.as_secs_f64() < now.as_secs_f64() {
+    if expiry + CLOCK_SKEW_LEEWAY.as_secs_f64() < now.as_secs_f64() {
         return Err("the token has expired".to_owned());
     }
     Ok(())
 }
 
 /// Decodes the payload of a JWT without verifying its signature.
-fn claims(token: &str) -> Option<Value> {
+fn decode_claims(token: &str) -> Option<Value> {
     let mut parts = token.split('.');
     let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
     if parts.next().is_some() {
@@ -107,8 +107,8 @@ fn claims(token: &str) -> Option<Value> {
     let standard = claims.replace('-', "+").replace('_', "/");
     let width = standard.len().next_multiple_of(4);
     let padded = Value::String(format!("{standard:=<width$}"));
-    let ByteString(octets) = serde_json::from_value(padded).ok()?;
-    serde_json::from_slice(&octets).ok()
+    let ByteString(bytes) = serde_json::from_value(padded).ok()?;
+    serde_json::from_slice(&bytes).ok()
 }
 
 #[cfg(test)]
@@ -129,20 +129,21 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_a_token_for_us_is_shown_to_the_api_server() {
+    fn precheck_rejects_malformed_expired_and_wrong_audience_tokens() {
         let hour = Duration::from_secs(3600);
-        let judge = |claims: Value| check(&token(&claims), hour).err().unwrap_or_default();
+        let error_for = |claims: Value| precheck(&token(&claims), hour).err().unwrap_or_default();
         // This payload encodes to `-` and `_`, the two characters in which base64url differs from
         // base64.
-        let ours = json!({ "aud": [TOKEN_AUDIENCE], "exp": 3600, "sub": "???>>>" });
-        assert!(token(&ours).contains('-') && token(&ours).contains('_'));
-        assert_eq!(judge(ours), "");
-        assert_eq!(judge(json!({ "aud": TOKEN_AUDIENCE, "exp": 3600 })), "");
-        let others = judge(json!({ "aud": ["https://kubernetes.default.svc"], "exp": 3600 }));
-        assert!(others.contains("audience"), "{others}");
-        let old = judge(json!({ "aud": [TOKEN_AUDIENCE], "exp": 2900 }));
-        assert_eq!(old, "the token has expired");
-        for nonsense in [
+        let valid = json!({ "aud": [TOKEN_AUDIENCE], "exp": 3600, "sub": "???>>>" });
+        assert!(token(&valid).contains('-') && token(&valid).contains('_'));
+        assert_eq!(error_for(valid), "");
+        assert_eq!(error_for(json!({ "aud": TOKEN_AUDIENCE, "exp": 3600 })), "");
+        let wrong_audience =
+            error_for(json!({ "aud": ["https://kubernetes.default.svc"], "exp": 3600 }));
+        assert!(wrong_audience.contains("audience"), "{wrong_audience}");
+        let expired = error_for(json!({ "aud": [TOKEN_AUDIENCE], "exp": 2900 }));
+        assert_eq!(expired, "the token has expired");
+        for malformed in [
             "",
             "nonsense",
             "a.b.c",
@@ -150,30 +151,30 @@ mod tests {
             "e30.e30.e30.e30",
             "e30.é.e30",
         ] {
-            let said = check(nonsense, hour).expect_err(nonsense);
-            assert!(said.contains("not a service account token"), "{said}");
+            let error = precheck(malformed, hour).expect_err(malformed);
+            assert!(error.contains("not a service account token"), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn few_tokens_are_judged_at_a_time_and_all_in_their_turn() {
-        let judgements = Judgements::default();
-        let (under_way, most) = (Cell::new(0), Cell::new(0));
-        let judge = |_| {
-            judgements.in_turn(async {
-                under_way.set(under_way.get() + 1);
-                most.set(most.get().max(under_way.get()));
+    async fn limiter_bounds_concurrency_and_completes_all_reviews() {
+        let limiter = ReviewLimiter::default();
+        let (in_flight, max_in_flight) = (Cell::new(0), Cell::new(0));
+        let run_review = |_| {
+            limiter.run(async {
+                in_flight.set(in_flight.get() + 1);
+                max_in_flight.set(max_in_flight.get().max(in_flight.get()));
                 tokio::task::yield_now().await;
-                under_way.set(under_way.get() - 1);
+                in_flight.set(in_flight.get() - 1);
             })
         };
-        let all = (0..3 * AT_ONCE).map(judge);
+        let all = (0..3 * MAX_CONCURRENT_REVIEWS).map(run_review);
         assert!(join_all(all).await.iter().all(Result::is_ok));
-        assert_eq!(most.get(), AT_ONCE);
+        assert_eq!(max_in_flight.get(), MAX_CONCURRENT_REVIEWS);
     }
 
     #[test]
-    fn a_review_is_reused_for_the_same_token_for_a_minute() {
+    fn review_is_cached_per_token_for_one_minute() {
         let (cache, now) = (ReviewCache::default(), Instant::now());
         cache.insert("agent", UserInfo::default(), now);
         let is_cached = |token, seconds| {

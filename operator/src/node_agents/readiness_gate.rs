@@ -5,25 +5,28 @@ use crds::node_member::READINESS_GATE;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{NODE_AGENT_UNAVAILABLE, is_going};
-use operator_core::injection::leaving;
+use operator_core::group_member::pods::{NODE_AGENT_UNAVAILABLE, is_finished_or_terminating};
+use operator_core::injection::leave_patch;
 use serde_json::json;
 
 use super::running_nodes;
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
+use crate::error::{ApiContext as _, Error};
 use crate::status::now;
 
 /// Returns the node of a pod that has the readiness gate, is scheduled, and is not terminating.
 fn gated_node(pod: &Pod) -> Option<&String> {
-    let spec = pod.spec.as_ref().filter(|_| !is_going(pod))?;
+    let spec = pod
+        .spec
+        .as_ref()
+        .filter(|_| !is_finished_or_terminating(pod))?;
     let mut gates = spec.readiness_gates.iter().flatten();
     spec.node_name
         .as_ref()
         .filter(|_| gates.any(|gate| gate.condition_type == READINESS_GATE))
 }
 
-fn condition(pod: &Pod) -> Option<bool> {
+fn gate_condition(pod: &Pod) -> Option<bool> {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
     let found = conditions.find(|it| it.type_ == READINESS_GATE);
     found.map(|it| it.status == "True")
@@ -31,32 +34,33 @@ fn condition(pod: &Pod) -> Option<bool> {
 
 /// Sets the readiness gate condition of a pod that does not have it yet.
 pub(super) async fn initialize(context: &Context, pod: &Pod) -> Result<(), Error> {
-    match gated_node(pod).filter(|_| condition(pod).is_none()) {
-        Some(node) => set(context, pod, running_nodes(context).contains(node)).await,
+    match gated_node(pod).filter(|_| gate_condition(pod).is_none()) {
+        Some(node) => set_gate_condition(context, pod, running_nodes(context).contains(node)).await,
         None => Ok(()),
     }
 }
 
 /// Returns whether the gate keeps the pod from becoming ready.
 pub(super) fn is_closed(pod: &Pod) -> bool {
-    gated_node(pod).is_some() && condition(pod) != Some(true)
+    gated_node(pod).is_some() && gate_condition(pod) != Some(true)
 }
 
 /// Updates the condition of every pod with the readiness gate. A pod that is leaving its groups no
 /// longer depends on an agent.
-pub(super) async fn update(context: &Context) -> Result<(), Error> {
+pub(super) async fn update_all(context: &Context) -> Result<(), Error> {
     let running = running_nodes(context);
     let mut outcome = Ok(());
-    for pod in context.stores.pods.all() {
-        let wanted = gated_node(&pod).map(|node| running.contains(node) || leaving(&pod).is_some());
-        if let Some(open) = wanted.filter(|_| wanted != condition(&pod)) {
-            outcome = outcome.and(set(context, &pod, open).await);
+    for pod in context.cache.pods.all() {
+        let desired =
+            gated_node(&pod).map(|node| running.contains(node) || leave_patch(&pod).is_some());
+        if let Some(open) = desired.filter(|_| desired != gate_condition(&pod)) {
+            outcome = outcome.and(set_gate_condition(context, &pod, open).await);
         }
     }
     outcome
 }
 
-async fn set(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
+async fn set_gate_condition(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
     let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
     let condition = json!({
         "type": READINESS_GATE,
@@ -74,6 +78,6 @@ async fn set(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         patched => patched
             .map(drop)
-            .doing(|| format!("set the readiness gate of pod {namespace}/{name}")),
+            .api_context(|| format!("set the readiness gate of pod {namespace}/{name}")),
     }
 }

@@ -15,12 +15,12 @@ use serde_json::Value;
 
 use super::{readiness_gate, ready_nodes};
 use crate::context::Context;
-use crate::error::{Doing as _, Error};
+use crate::error::{ApiContext as _, Error};
 use crate::kube_requests;
 
 /// Adds the named pods to their groups if their node's agent can run a member for them now. Returns
 /// the names of the pods that could not join.
-pub(crate) async fn join(
+pub(crate) async fn join_pods(
     context: &Context,
     catalog: &Catalog<'_>,
     namespace: &str,
@@ -31,9 +31,10 @@ pub(crate) async fn join(
     }
     // The operator identity can stay empty, because these members get it from the node agent's
     // files.
-    let template = crate::webhook::template(&context.arguments, OperatorIdentity::default());
+    let template =
+        crate::webhook::injection_template(&context.arguments, OperatorIdentity::default());
     let nodes = ready_nodes(context);
-    let mut left = Vec::new();
+    let mut not_joined = Vec::new();
     for name in names {
         let found: Option<Pod> =
             kube_requests::read(&context.client, "pod", namespace, &name).await?;
@@ -42,38 +43,40 @@ pub(crate) async fn join(
         };
         let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
         let has_agent = node.is_some_and(|node| nodes.contains(node));
-        match injection::joining(&pod, catalog, &template).filter(|_| has_agent) {
-            Some(patch) => change(context, &pod, patch, "joins").await?,
-            None => left.push(name),
+        match injection::join_patch(&pod, catalog, &template).filter(|_| has_agent) {
+            Some(patch) => patch_pod(context, &pod, patch, "joins").await?,
+            None => not_joined.push(name),
         }
     }
-    Ok(left)
+    Ok(not_joined)
 }
 
 /// Ends the membership of all pods that have opted out.
-pub(super) async fn release(context: &Context) -> Result<(), Error> {
+pub(super) async fn release_opted_out(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
-    for pod in context.stores.pods.all() {
+    for pod in context.cache.pods.all() {
         // Wait until the readiness gate is open, because the operator stops watching a pod once it
         // has left.
-        if let Some(patch) = injection::leaving(&pod).filter(|_| !readiness_gate::is_closed(&pod)) {
-            outcome = outcome.and(change(context, &pod, patch, "leaves").await);
+        if let Some(patch) =
+            injection::leave_patch(&pod).filter(|_| !readiness_gate::is_closed(&pod))
+        {
+            outcome = outcome.and(patch_pod(context, &pod, patch, "leaves").await);
         }
     }
     outcome
 }
 
-async fn change(context: &Context, pod: &Pod, patch: Value, what: &str) -> Result<(), Error> {
+async fn patch_pod(context: &Context, pod: &Pod, patch: Value, action: &str) -> Result<(), Error> {
     let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &namespace);
     let (parameters, patch) = (PatchParams::default(), Patch::Merge(patch));
     let patched = pods.patch_metadata(&name, &parameters, &patch).await;
-    patched.doing(|| format!("label pod {namespace}/{name}"))?;
-    tracing::info!(namespace, pod = name, "a running pod {what}");
+    patched.api_context(|| format!("label pod {namespace}/{name}"))?;
+    tracing::info!(namespace, pod = name, "a running pod {action}");
     Ok(())
 }
 
-pub(crate) fn is_on_node(member: &GroupMember) -> bool {
+pub(crate) fn has_node_placement(member: &GroupMember) -> bool {
     member.spec.placement == MemberPlacement::Node
 }
 
@@ -81,13 +84,15 @@ pub(crate) fn is_on_node(member: &GroupMember) -> bool {
 /// GroupMember with `placement: Node` that selects such a pod.
 ///
 /// Never returns. The pods are not cached, because a cluster may have many.
-pub(crate) async fn notice(context: Context, look: impl Fn(&str, &str)) {
+pub(crate) async fn watch_candidates(context: Context, enqueue: impl Fn(&str, &str)) {
     let pods: Api<PartialObjectMeta<Pod>> = Api::all(context.client.clone());
-    let unmarked = watcher::Config::default().labels(&format!("!{}", labels::ROLE));
-    let pods = watcher(pods, unmarked).default_backoff().applied_objects();
+    let without_role = watcher::Config::default().labels(&format!("!{}", labels::ROLE));
+    let pods = watcher(pods, without_role)
+        .default_backoff()
+        .applied_objects();
     let mut pods = std::pin::pin!(pods);
-    while let Some(seen) = pods.next().await {
-        let pod = match seen {
+    while let Some(event) = pods.next().await {
+        let pod = match event {
             Ok(pod) => pod,
             Err(error) => {
                 tracing::debug!(%error, "watch of pods without a member interrupted; retrying");
@@ -95,12 +100,18 @@ pub(crate) async fn notice(context: Context, look: impl Fn(&str, &str)) {
             }
         };
         let namespace = pod.namespace().unwrap_or_default();
-        context.unmarked.forget(&namespace);
-        let judged = context.judgements.within(&context.stores, &namespace);
-        let members = &judged.borrow_dependent().catalog.members;
-        let chosen = members.of_pod(PodLabels::of(&pod.metadata));
-        for member in chosen.into_iter().flatten().filter(|it| is_on_node(it)) {
-            look(&namespace, &member.name_any());
+        context.unwatched_pods.invalidate(&namespace);
+        let validated = context
+            .validations
+            .for_namespace(&context.cache, &namespace);
+        let members = &validated.borrow_dependent().catalog.members;
+        let selecting = members.members_for_pod(PodLabels::from_metadata(&pod.metadata));
+        for member in selecting
+            .into_iter()
+            .flatten()
+            .filter(|it| has_node_placement(it))
+        {
+            enqueue(&namespace, &member.name_any());
         }
     }
 }

@@ -6,7 +6,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::*;
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 use crate::fixtures::group;
 
 fn defaults() -> Defaults {
@@ -20,35 +20,35 @@ fn defaults() -> Defaults {
 }
 
 #[tokio::test]
-async fn certificates_last_until_their_authority_is_another_whomever_key_servers_trust() {
-    let by_key = json!({ "mode": "PreSharedKey" });
-    let host = json!({ "groupID": 1, "keyServers": {}, "authentication": by_key });
+async fn reissues_certificates_only_when_issuing_ca_changes() {
+    let psk_authentication = json!({ "mode": "PreSharedKey" });
+    let host = json!({ "groupID": 1, "keyServers": {}, "authentication": psk_authentication });
     let guest = json!({ "groupID": 2, "keyServersFrom": { "groupRef": { "name": "host" } } });
     let (host, guest) = (group("host", &host), group("guest", &guest));
-    let inputs = Inputs::new(&host, &[&guest], &defaults()).expect("key servers");
+    let inputs = KeyServerInputs::new(&host, &[&guest], &defaults()).expect("key servers");
     assert_eq!(inputs.trusted_groups, ["guest"]);
-    let client = ApiServer::default().client();
+    let client = FakeApiServer::default().client();
     let (metrics, _) = Metrics::new(|_| {});
-    for (authorities, issued) in [("here", 4), ("here", 4), ("elsewhere", 8)] {
-        let secrets = Secrets::new(
+    for (ca_namespace, issued) in [("here", 4), ("here", 4), ("elsewhere", 8)] {
+        let secrets = SecretReconciler::new(
             client.clone(),
             Applier::new(client.clone(), metrics.clone()),
-            Authorities::new(client.clone(), authorities),
+            CaStore::new(client.clone(), ca_namespace),
             metrics.clone(),
         );
         secrets.ensure(&inputs, true).await.expect("Secrets");
-        assert_eq!(metrics.certificates.get(), issued, "{authorities}");
+        assert_eq!(metrics.certificates.get(), issued, "{ca_namespace}");
     }
 }
 
 #[tokio::test]
-async fn the_sealing_key_stays_or_goes_with_the_volumes_also_when_that_changes() {
-    let client = ApiServer::default().client();
+async fn sealing_key_owner_follows_volume_retention() {
+    let client = FakeApiServer::default().client();
     let (metrics, _) = Metrics::new(|_| {});
-    let secrets = Secrets::new(
+    let secrets = SecretReconciler::new(
         client.clone(),
         Applier::new(client.clone(), metrics.clone()),
-        Authorities::new(client.clone(), "getvpn-system"),
+        CaStore::new(client.clone(), "getvpn-system"),
         metrics,
     );
     for (retention, owned) in [("Delete", true), ("Retain", false), ("Delete", true)] {
@@ -57,8 +57,11 @@ async fn the_sealing_key_stays_or_goes_with_the_volumes_also_when_that_changes()
             "wan",
             &json!({ "groupID": 1, "keyServers": { "storage": storage } }),
         );
-        let inputs = Inputs::new(&group, &[], &defaults()).expect("key servers");
-        secrets.sealing(&inputs).await.expect("a sealing key");
+        let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
+        secrets
+            .ensure_sealing_key(&inputs)
+            .await
+            .expect("a sealing key");
         let key = secrets.read("wan", &names::sealing_secret("wan")).await;
         let key = key.expect("the request succeeds").expect("a Secret");
         let owners = key.metadata.owner_references;
@@ -67,23 +70,23 @@ async fn the_sealing_key_stays_or_goes_with_the_volumes_also_when_that_changes()
 }
 
 #[tokio::test]
-async fn readers_get_a_certificate_once_every_key_server_tells_them_from_administrators() {
+async fn issues_reader_certificate_only_when_key_servers_support_readers() {
     use crds::identity::{IdentityKind, IdentityPattern, READERS};
-    let server = ApiServer::default();
+    let server = FakeApiServer::default();
     let client = server.client();
     let (metrics, _) = Metrics::new(|_| {});
-    let secrets = Secrets::new(
+    let secrets = SecretReconciler::new(
         client.clone(),
         Applier::new(client.clone(), metrics.clone()),
-        Authorities::new(client, "getvpn-system"),
+        CaStore::new(client, "getvpn-system"),
         metrics,
     );
     let group = group("wan", &json!({ "groupID": 1, "keyServers": {} }));
-    let inputs = Inputs::new(&group, &[], &defaults()).expect("key servers");
+    let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
     let subject = |name: &str| {
         let path = format!("/api/v1/namespaces/wan/secrets/{name}");
         let secret: Secret = serde_json::from_value(server.get(&path)?).expect("a Secret");
-        let pem = secret_text(&secret, TLS_CERTIFICATE).expect("a certificate");
+        let pem = secret_string(&secret, TLS_CERTIFICATE).expect("a certificate");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
         // `x509_parser` prints the RDNs in encoding order, so reverse them.

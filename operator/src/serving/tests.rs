@@ -13,104 +13,112 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use super::*;
-use crate::fake_api_server::ApiServer;
+use crate::fake_api_server::FakeApiServer;
 use crate::threat_model;
 
-const SECTION: &str = "## Whom the webhook answers";
+const THREAT_MODEL_SECTION: &str = "## Whom the webhook answers";
 
 /// A client certificate and key, with the CA that issued them.
-struct Issued {
-    authority: String,
+struct ClientCredentials {
+    ca_pem: String,
     client: (CertificateDer<'static>, PrivateKeyDer<'static>),
 }
 
 /// Generates a CA and a client certificate signed by it.
-fn issue() -> Issued {
+fn generate_client_credentials() -> ClientCredentials {
     let key = KeyPair::generate().expect("a key");
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let certificate = authority.self_signed(&key).expect("a CA certificate");
-    let issuer = Issuer::new(authority, key);
-    let own = KeyPair::generate().expect("a key");
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let certificate = ca.self_signed(&key).expect("a CA certificate");
+    let issuer = Issuer::new(ca, key);
+    let client_key = KeyPair::generate().expect("a key");
     let client = CertificateParams::new(vec!["kube-apiserver".to_owned()]).expect("a name");
-    let client = client.signed_by(&own, &issuer).expect("a certificate");
-    let key = PrivateKeyDer::try_from(own.serialize_der()).expect("a key");
-    Issued {
-        authority: certificate.pem(),
+    let client = client
+        .signed_by(&client_key, &issuer)
+        .expect("a certificate");
+    let key = PrivateKeyDer::try_from(client_key.serialize_der()).expect("a key");
+    ClientCredentials {
+        ca_pem: certificate.pem(),
         client: (client.der().clone(), key),
     }
 }
 
 /// Returns whether the webhook serves a request from a client that presents the given certificate.
-async fn is_answered(made: &Made, shown: Option<&Issued>) -> bool {
+async fn is_served(
+    serving_credentials: &ServingCredentials,
+    presented: Option<&ClientCredentials>,
+) -> bool {
     const ENDPOINT: Endpoint = Endpoint {
         name: "webhook",
-        most_connections: 8,
-        longest_pause: Duration::from_secs(60),
-        longest_connection: Duration::from_secs(60),
+        max_connections: 8,
+        idle_timeout: Duration::from_secs(60),
+        max_connection_age: Duration::from_secs(60),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let (_sender, tls) = watch::channel(Arc::clone(&made.webhook_tls));
+    let (_sender, tls) = watch::channel(Arc::clone(&serving_credentials.webhook_tls));
     let (_trigger, shutdown) = Shutdown::manual();
     let router = Router::new().fallback(async || "judged");
     let serving = tokio::spawn(https::serve(ENDPOINT, listener, tls, router, shutdown));
 
     let mut roots = RootCertStore::empty();
-    let authority = CertificateDer::from_pem_slice(made.authority.as_bytes()).expect("PEM");
-    roots.add(authority).expect("a valid CA certificate");
+    let ca = CertificateDer::from_pem_slice(serving_credentials.ca_bundle.as_bytes()).expect("PEM");
+    roots.add(ca).expect("a valid CA certificate");
     let config = ClientConfig::builder_with_provider(runtime::tls::provider())
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_root_certificates(roots);
-    let config = match shown {
+    let config = match presented {
         None => config.with_no_client_auth(),
-        Some(Issued { client, .. }) => config
+        Some(ClientCredentials { client, .. }) => config
             .with_client_auth_cert(vec![client.0.clone()], client.1.clone_key())
             .expect("a pair"),
     };
-    let name = ServerName::try_from(made.identity.name.clone()).expect("a name");
+    let name = ServerName::try_from(serving_credentials.identity.name.clone()).expect("a name");
     let stream = TcpStream::connect(address).await.expect("connected");
     let connector = TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect(name, stream).await.expect("the operator");
     // In TLS 1.3 the server verifies the client last, so a rejection surfaces on the write or the
     // read below.
     let request = b"GET / HTTP/1.1\r\nhost: webhook\r\nconnection: close\r\n\r\n";
-    let mut answer = Vec::new();
-    let asked = stream.write_all(request).await;
-    let heard = stream.read_to_end(&mut answer).await;
+    let mut response = Vec::new();
+    let write_result = stream.write_all(request).await;
+    let read_result = stream.read_to_end(&mut response).await;
     serving.abort();
-    let answered = String::from_utf8_lossy(&answer).contains("judged");
-    assert!(answered || asked.is_err() || heard.is_err(), "{answer:?}");
-    answered
+    let served = String::from_utf8_lossy(&response).contains("judged");
+    assert!(
+        served || write_result.is_err() || read_result.is_err(),
+        "{response:?}"
+    );
+    served
 }
 
 #[tokio::test]
-async fn the_webhook_answers_whom_the_threat_model_says() {
-    let (theirs, other) = (issue(), issue());
+async fn webhook_client_auth_matches_threat_model() {
+    let (trusted, other) = (generate_client_credentials(), generate_client_credentials());
     let directory = tempfile::tempdir().expect("temporary directory");
     let file = directory.path().join("ca.crt");
-    std::fs::write(&file, &theirs.authority).expect("written");
-    let server = ApiServer::default();
+    std::fs::write(&file, &trusted.ca_pem).expect("written");
+    let server = FakeApiServer::default();
     let secrets = Api::namespaced(server.client(), "getvpn-system");
     let mut arguments = Arguments::parse_from(["operator"]);
-    let open = make(&secrets, &arguments).await.expect("made");
+    let without_client_auth = issue_credentials(&secrets, &arguments).await.expect("made");
     arguments.webhook_client_authority = Some(file);
-    let closed = make(&secrets, &arguments).await.expect("made");
+    let with_client_auth = issue_credentials(&secrets, &arguments).await.expect("made");
 
-    let rows = threat_model::table(SECTION);
+    let rows = threat_model::parse_table(THREAT_MODEL_SECTION);
     assert!(rows.len() >= 3, "{} rows", rows.len());
-    for (who, told) in rows {
-        let shown = match who.as_str() {
-            "the API server" => Some(&theirs),
+    for (caller, expected) in rows {
+        let presented = match caller.as_str() {
+            "the API server" => Some(&trusted),
             "somebody with a certificate of another authority" => Some(&other),
             "somebody without a certificate" => None,
             other => panic!("no test case for threat model row `{other}`"),
         };
-        let answered = [
-            is_answered(&open, shown).await,
-            is_answered(&closed, shown).await,
+        let served = [
+            is_served(&without_client_auth, presented).await,
+            is_served(&with_client_auth, presented).await,
         ];
-        assert_eq!(told, answered, "{who}");
+        assert_eq!(expected, served, "{caller}");
     }
 }

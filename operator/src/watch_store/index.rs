@@ -6,29 +6,29 @@ use std::sync::Arc;
 
 use kube::ResourceExt;
 
-use crate::kube_requests::Kind;
+use crate::kube_requests::StaticResource;
 
 /// A property by which objects are looked up.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub enum Key {
+pub enum IndexKey {
     Namespace(String),
     Node(String),
     Address(IpAddr),
 }
 
 /// A function that returns an object's index keys, other than its namespace.
-pub(crate) type Keys<K> = fn(&K) -> Vec<Key>;
+pub(crate) type IndexFn<K> = fn(&K) -> Vec<IndexKey>;
 
 /// The namespace and name of an object.
-type Name = (Option<String>, String);
+type NamespacedName = (Option<String>, String);
 
 pub(super) struct Index<K> {
-    keys: Keys<K>,
-    objects: HashMap<Key, BTreeMap<Name, Arc<K>>>,
+    keys: IndexFn<K>,
+    objects: HashMap<IndexKey, BTreeMap<NamespacedName, Arc<K>>>,
 }
 
-impl<K: Kind> Index<K> {
-    pub(super) fn new(keys: Keys<K>) -> Self {
+impl<K: StaticResource> Index<K> {
+    pub(super) fn new(keys: IndexFn<K>) -> Self {
         Self {
             keys,
             objects: HashMap::new(),
@@ -36,7 +36,7 @@ impl<K: Kind> Index<K> {
     }
 
     /// Returns the objects with the index key `key`, sorted by namespace and name.
-    pub(super) fn get(&self, key: &Key) -> Vec<Arc<K>> {
+    pub(super) fn get(&self, key: &IndexKey) -> Vec<Arc<K>> {
         let found = self.objects.get(key).into_iter();
         found.flat_map(BTreeMap::values).cloned().collect()
     }
@@ -46,7 +46,7 @@ impl<K: Kind> Index<K> {
         let keys = |object: &K| {
             (self.keys)(object)
                 .into_iter()
-                .chain(object.namespace().map(Key::Namespace))
+                .chain(object.namespace().map(IndexKey::Namespace))
         };
         let name = |object: &K| (object.namespace(), object.name_any());
         for object in old {

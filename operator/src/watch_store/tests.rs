@@ -6,18 +6,22 @@ use tokio::sync::oneshot;
 use super::*;
 
 #[tokio::test]
-async fn everybody_who_waits_for_the_first_list_is_woken() {
+async fn initial_list_wakes_all_waiters() {
     let mut tasks = JoinSet::new();
-    let (begin, begun) = oneshot::channel::<()>();
-    let begun = std::sync::Mutex::new(Some(begun));
-    let objects: Objects<ConfigMap> = collect(
+    let (start_sender, start_receiver) = oneshot::channel::<()>();
+    let start_receiver = std::sync::Mutex::new(Some(start_receiver));
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(
         &[None],
         |_| Vec::new(),
         &mut tasks,
         |_| {
-            let begun = begun.lock().expect("one thread").take().expect("one scope");
+            let start_receiver = start_receiver
+                .lock()
+                .expect("one thread")
+                .take()
+                .expect("one scope");
             let list = stream::once(async move {
-                let _ = begun.await;
+                let _ = start_receiver.await;
                 Ok(Event::Init)
             });
             list.chain(stream::iter([Ok(Event::InitDone)]))
@@ -28,11 +32,11 @@ async fn everybody_who_waits_for_the_first_list_is_woken() {
     let waiters: Vec<_> = (0..3)
         .map(|_| {
             let objects = objects.clone();
-            tokio::spawn(async move { objects.ready().await })
+            tokio::spawn(async move { objects.wait_until_synced().await })
         })
         .collect();
     tokio::task::yield_now().await;
-    begin.send(()).expect("the watch stream is waiting");
+    start_sender.send(()).expect("the watch stream is waiting");
     for waiter in waiters {
         tokio::time::timeout(std::time::Duration::from_secs(60), waiter)
             .await
@@ -42,10 +46,10 @@ async fn everybody_who_waits_for_the_first_list_is_woken() {
 }
 
 #[tokio::test]
-async fn a_namespace_that_may_not_be_listed_is_neither_waited_for_nor_taken_for_empty() {
+async fn forbidden_namespace_is_unsynced_and_does_not_block_readiness() {
     let mut tasks = JoinSet::new();
     let scopes = ["gone", "here"].map(|name| Some(name.to_owned()));
-    let objects: Objects<ConfigMap> = collect(
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(
         &scopes,
         |_| Vec::new(),
         &mut tasks,
@@ -54,32 +58,35 @@ async fn a_namespace_that_may_not_be_listed_is_neither_waited_for_nor_taken_for_
                 Ok(Event::InitDone)
             } else {
                 let status = Status::failure("no Role", "Forbidden").with_code(403);
-                let refusal = kube::Error::Api(status.boxed());
-                Err(watcher::Error::InitialListFailed(refusal))
+                let forbidden = kube::Error::Api(status.boxed());
+                Err(watcher::Error::InitialListFailed(forbidden))
             };
             stream::iter([Ok(Event::Init), end]).chain(stream::pending())
         },
     );
-    tokio::time::timeout(std::time::Duration::from_secs(60), objects.ready())
-        .await
-        .expect("ready");
-    assert!(objects.knows("here"));
-    assert!(!objects.knows("gone"));
+    tokio::time::timeout(
+        std::time::Duration::from_secs(60),
+        objects.wait_until_synced(),
+    )
+    .await
+    .expect("ready");
+    assert!(objects.is_namespace_synced("here"));
+    assert!(!objects.is_namespace_synced("gone"));
 }
 
 #[test]
-fn what_only_a_status_says_is_no_change() {
+fn status_update_is_not_counted_as_change() {
     let object = |generation, app: &str| {
         let object = serde_json::json!({ "metadata": {
                 "name": "web", "namespace": "wan", "generation": generation, "labels": { "app": app },
             } });
         serde_json::from_value::<ConfigMap>(object).expect("an object")
     };
-    let mut changes = Changes::default();
+    let mut changes = ChangeCounters::default();
     let first = object(1, "web");
-    let mut count = |event, known: Option<&ConfigMap>| {
-        changes.count(&event, known);
-        changes.lists + changes.within.get("wan").copied().unwrap_or_default()
+    let mut count = |event, previous: Option<&ConfigMap>| {
+        changes.record(&event, previous);
+        changes.relists + changes.by_namespace.get("wan").copied().unwrap_or_default()
     };
     assert_eq!(count(Event::Apply(first.clone()), None), 1);
     assert_eq!(count(Event::Apply(first.clone()), Some(&first)), 1);
@@ -90,7 +97,7 @@ fn what_only_a_status_says_is_no_change() {
 }
 
 #[tokio::test]
-async fn the_index_follows_changes_deletions_and_new_lists() {
+async fn index_tracks_updates_deletions_and_relists() {
     let object = |name: &str, node: &str| -> ConfigMap {
         let metadata = serde_json::json!({ "name": name, "namespace": "wan", "uid": node });
         serde_json::from_value(serde_json::json!({ "metadata": metadata })).expect("an object")
@@ -106,20 +113,20 @@ async fn the_index_follows_changes_deletions_and_new_lists() {
         Event::Delete(object("deleted", "2")),
     ];
     let mut tasks = JoinSet::new();
-    let keys = |it: &ConfigMap| Vec::from_iter(it.metadata.uid.clone().map(Key::Node));
-    let objects = collect(&[None], keys, &mut tasks, |_| {
+    let keys = |it: &ConfigMap| Vec::from_iter(it.metadata.uid.clone().map(IndexKey::Node));
+    let objects = spawn_reflectors(&[None], keys, &mut tasks, |_| {
         stream::iter(events.clone().map(Ok))
     });
     tasks.join_all().await;
     let names = |key| {
         Vec::from_iter(
             objects
-                .find(&key)
+                .by_index(&key)
                 .iter()
                 .filter_map(|it| it.metadata.name.clone()),
         )
     };
-    assert_eq!(names(Key::Namespace("wan".into())), ["kept", "moved"]);
-    assert_eq!(names(Key::Node("1".into())), ["kept"]);
-    assert_eq!(names(Key::Node("2".into())), ["moved"]);
+    assert_eq!(names(IndexKey::Namespace("wan".into())), ["kept", "moved"]);
+    assert_eq!(names(IndexKey::Node("1".into())), ["kept"]);
+    assert_eq!(names(IndexKey::Node("2".into())), ["moved"]);
 }

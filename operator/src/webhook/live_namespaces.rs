@@ -11,108 +11,111 @@ use crds::v1alpha1::GroupMember;
 use kube::api::ListParams;
 use kube::{Api, Client};
 use runtime::lock;
-use tokio::sync::{Mutex as Turn, Semaphore};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 
-use crate::fetch::Namespace;
-use crate::validation_cache::Judged;
+use crate::fetch::NamespaceResources;
+use crate::validation_cache::ValidatedNamespace;
 
 /// Minimum time between the starts of two lists of the same namespace.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a list request. It must stay below the webhook's own timeout of five seconds.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of namespaces that are listed concurrently.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LISTS: usize = 8;
 
 /// Rate-limited, uncached reads of namespace resources. Clones share the same state.
 #[derive(Clone)]
-pub(super) struct Views {
+pub(super) struct LiveNamespaces {
     client: Client,
-    places: Arc<Semaphore>,
-    namespaces: Arc<Mutex<HashMap<String, Waiting>>>,
+    permits: Arc<Semaphore>,
+    namespaces: Arc<Mutex<HashMap<String, ListSlot>>>,
 }
 
 /// The last list result of one namespace. Its lock queues concurrent requests.
-type Waiting = Arc<Turn<Option<View>>>;
+type ListSlot = Arc<AsyncMutex<Option<LastList>>>;
 
 /// The start time and result of a namespace's most recent list.
-struct View {
-    begun: Instant,
-    all: Result<Arc<Judged>, String>,
+struct LastList {
+    started: Instant,
+    result: Result<Arc<ValidatedNamespace>, String>,
 }
 
-impl Views {
+impl LiveNamespaces {
     pub(super) fn new(client: Client) -> Self {
         Self {
             client,
-            places: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
             namespaces: Arc::default(),
         }
     }
 
     /// Counts the GroupMembers in `namespace` with a new API request. Returns `None` if the API
     /// server does not report the count.
-    pub(super) async fn members(&self, namespace: &str) -> Result<Option<usize>, String> {
-        let _place = self.places.acquire().await;
+    pub(super) async fn count_members(&self, namespace: &str) -> Result<Option<usize>, String> {
+        let _permit = self.permits.acquire().await;
         let api: Api<GroupMember> = Api::namespaced(self.client.clone(), namespace);
-        let one = ListParams::default().limit(1);
-        let listed = in_time(api.list_metadata(&one)).await?;
-        let more = listed.metadata.continue_.is_some_and(|it| !it.is_empty());
-        let others = match (listed.metadata.remaining_item_count, more) {
+        let first_only = ListParams::default().limit(1);
+        let listed = with_timeout(api.list_metadata(&first_only)).await?;
+        let has_more = listed.metadata.continue_.is_some_and(|it| !it.is_empty());
+        let remaining = match (listed.metadata.remaining_item_count, has_more) {
             (Some(count), _) => usize::try_from(count).ok(),
             (None, false) => Some(0),
             (None, true) => None,
         };
-        Ok(others.map(|others| listed.items.len() + others))
+        Ok(remaining.map(|remaining| listed.items.len() + remaining))
     }
 
     /// Returns the resources of `namespace` from a list that started after this call. `add_shared`
     /// adds the shared groups of other namespaces.
-    pub(super) async fn now(
+    pub(super) async fn fetch(
         &self,
         namespace: &str,
-        complete: impl FnOnce(Namespace) -> Namespace,
-    ) -> Result<Arc<Judged>, String> {
-        let asked = Instant::now();
-        let turn = self.turn(namespace);
-        let mut view = turn.lock().await;
-        if let Some(view) = &*view {
-            if view.begun >= asked {
-                return view.all.clone();
+        add_shared: impl FnOnce(NamespaceResources) -> NamespaceResources,
+    ) -> Result<Arc<ValidatedNamespace>, String> {
+        let requested_at = Instant::now();
+        let slot = self.slot(namespace);
+        let mut last_list = slot.lock().await;
+        if let Some(last_list) = &*last_list {
+            if last_list.started >= requested_at {
+                return last_list.result.clone();
             }
-            tokio::time::sleep_until(view.begun + PAUSE).await;
+            tokio::time::sleep_until(last_list.started + MIN_LIST_INTERVAL).await;
         }
-        let _place = self.places.acquire().await;
-        let begun = Instant::now();
-        let listed = in_time(Namespace::now(&self.client, namespace)).await;
-        let all = listed.map(|all| Arc::new(Judged::of(complete(all))));
-        *view = Some(View {
-            begun,
-            all: all.clone(),
+        let _permit = self.permits.acquire().await;
+        let started = Instant::now();
+        let listed = with_timeout(NamespaceResources::fetch_live(&self.client, namespace)).await;
+        let resources = listed
+            .map(|resources| Arc::new(ValidatedNamespace::from_resources(add_shared(resources))));
+        *last_list = Some(LastList {
+            started,
+            result: resources.clone(),
         });
-        all
+        resources
     }
 
     /// Returns the slot of `namespace`, and evicts slots that have no waiters and no recent list.
-    fn turn(&self, namespace: &str) -> Waiting {
-        let mut known = lock(&self.namespaces);
+    fn slot(&self, namespace: &str) -> ListSlot {
+        let mut slots = lock(&self.namespaces);
         let now = Instant::now();
-        known.retain(|_, turn| {
-            let recent = |view: &Option<View>| {
-                let begun = view.as_ref().map(|view| view.begun);
-                begun.is_some_and(|begun| now.duration_since(begun) < PAUSE)
+        slots.retain(|_, slot| {
+            let recent = |last_list: &Option<LastList>| {
+                let started = last_list.as_ref().map(|last_list| last_list.started);
+                started.is_some_and(|started| now.duration_since(started) < MIN_LIST_INTERVAL)
             };
-            Arc::strong_count(turn) > 1 || turn.try_lock().is_ok_and(|view| recent(&view))
+            Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|last_list| recent(&last_list))
         });
-        Arc::clone(known.entry(namespace.to_owned()).or_default())
+        Arc::clone(slots.entry(namespace.to_owned()).or_default())
     }
 }
 
 /// Awaits an API request for up to `LIST_TIMEOUT`, converting errors to strings.
-async fn in_time<T>(question: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
-    let answer = tokio::time::timeout(PATIENCE, question).await;
-    let answer = answer.map_err(|_| "the API request timed out")?;
-    answer.map_err(|error| error.to_string())
+async fn with_timeout<T>(
+    request: impl Future<Output = Result<T, impl ToString>>,
+) -> Result<T, String> {
+    let response = tokio::time::timeout(LIST_TIMEOUT, request).await;
+    let response = response.map_err(|_| "the API request timed out")?;
+    response.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -120,31 +123,30 @@ mod tests {
     use std::convert::identity;
 
     use super::*;
-    use crate::fake_api_server::ApiServer;
+    use crate::fake_api_server::FakeApiServer;
 
     #[tokio::test]
-    async fn all_who_wait_for_a_namespace_are_answered_by_one_list_that_is_younger_than_their_question()
-     {
-        let server = ApiServer::default();
-        let views = Views::new(server.client());
-        views.now("shop", identity).await.expect("listed");
-        let first = server.requests().len();
+    async fn concurrent_requests_share_one_fresh_list() {
+        let server = FakeApiServer::default();
+        let live = LiveNamespaces::new(server.client());
+        live.fetch("shop", identity).await.expect("listed");
+        let first = server.take_requests().len();
         assert_eq!(first, 3, "a list for each kind");
-        let questions = (0..50).map(|_| views.now("shop", identity));
-        for answer in futures::future::join_all(questions).await {
-            answer.expect("listed");
+        let requests = (0..50).map(|_| live.fetch("shop", identity));
+        for response in futures::future::join_all(requests).await {
+            response.expect("listed");
         }
         // The first list predates these requests, so each kind is listed once more.
-        assert_eq!(server.requests().len(), 3);
+        assert_eq!(server.take_requests().len(), 3);
     }
 
     #[tokio::test]
-    async fn a_namespace_that_nobody_waits_for_is_forgotten() {
-        let views = Views::new(ApiServer::default().client());
-        views.now("a", identity).await.expect("listed");
-        tokio::time::sleep(PAUSE).await;
-        views.now("b", identity).await.expect("listed");
-        let known = views.namespaces.lock().expect("mutex is not poisoned");
-        assert_eq!(known.keys().collect::<Vec<_>>(), ["b"]);
+    async fn evicts_idle_namespace() {
+        let live = LiveNamespaces::new(FakeApiServer::default().client());
+        live.fetch("a", identity).await.expect("listed");
+        tokio::time::sleep(MIN_LIST_INTERVAL).await;
+        live.fetch("b", identity).await.expect("listed");
+        let slots = live.namespaces.lock().expect("mutex is not poisoned");
+        assert_eq!(slots.keys().collect::<Vec<_>>(), ["b"]);
     }
 }

@@ -9,104 +9,107 @@ use serde_json::{Map, Value};
 
 /// Maximum number of JSON values retained from one review. Even the largest pod that etcd accepts
 /// has fewer relevant values.
-const MOST_VALUES: usize = 20_000;
+const MAX_VALUES: usize = 20_000;
 
 /// Selects the children of a JSON value to retain. Scalars are always kept. Arrays and objects with
 /// no selected children are kept empty.
-enum Kept {
-    Kind,
+enum FieldMask {
+    Shallow,
     /// Keeps all entries of an object.
     Entries,
     /// Keeps only the listed fields of an object.
-    Fields(&'static [(&'static str, Kept)]),
+    Fields(&'static [(&'static str, FieldMask)]),
     /// Keeps all elements of an array, each filtered by the given mask.
-    Elements(&'static Kept),
+    Elements(&'static FieldMask),
 }
 
 /// The pod fields that the injector reads, and the request fields that the response needs.
-const REVIEW: Kept = Kept::Fields(&[(
+const REVIEW_MASK: FieldMask = FieldMask::Fields(&[(
     "request",
-    Kept::Fields(&[
-        ("uid", Kept::Kind),
-        ("namespace", Kept::Kind),
-        ("dryRun", Kept::Kind),
-        ("object", POD),
+    FieldMask::Fields(&[
+        ("uid", FieldMask::Shallow),
+        ("namespace", FieldMask::Shallow),
+        ("dryRun", FieldMask::Shallow),
+        ("object", POD_MASK),
     ]),
 )]);
 
-const POD: Kept = Kept::Fields(&[
+const POD_MASK: FieldMask = FieldMask::Fields(&[
     (
         "metadata",
-        Kept::Fields(&[
-            ("name", Kept::Kind),
-            ("generateName", Kept::Kind),
-            ("labels", Kept::Entries),
-            ("annotations", Kept::Entries),
+        FieldMask::Fields(&[
+            ("name", FieldMask::Shallow),
+            ("generateName", FieldMask::Shallow),
+            ("labels", FieldMask::Entries),
+            ("annotations", FieldMask::Entries),
         ]),
     ),
     (
         "spec",
-        Kept::Fields(&[
-            ("hostNetwork", Kept::Kind),
-            ("hostUsers", Kept::Kind),
-            ("os", Kept::Fields(&[("name", Kept::Kind)])),
-            ("nodeSelector", Kept::Entries),
-            ("initContainers", Kept::Elements(&CONTAINER)),
-            ("containers", Kept::Elements(&CONTAINER)),
-            ("volumes", Kept::Elements(&VOLUME)),
-            ("readinessGates", Kept::Elements(&Kept::Entries)),
+        FieldMask::Fields(&[
+            ("hostNetwork", FieldMask::Shallow),
+            ("hostUsers", FieldMask::Shallow),
+            ("os", FieldMask::Fields(&[("name", FieldMask::Shallow)])),
+            ("nodeSelector", FieldMask::Entries),
+            ("initContainers", FieldMask::Elements(&CONTAINER_MASK)),
+            ("containers", FieldMask::Elements(&CONTAINER_MASK)),
+            ("volumes", FieldMask::Elements(&VOLUME_MASK)),
+            ("readinessGates", FieldMask::Elements(&FieldMask::Entries)),
             (
                 "securityContext",
-                Kept::Fields(&[("runAsUser", Kept::Kind)]),
+                FieldMask::Fields(&[("runAsUser", FieldMask::Shallow)]),
             ),
         ]),
     ),
 ]);
 
-const CONTAINER: Kept = Kept::Fields(&[
-    ("name", Kept::Kind),
-    ("restartPolicy", Kept::Kind),
-    ("startupProbe", Kept::Kind),
+const CONTAINER_MASK: FieldMask = FieldMask::Fields(&[
+    ("name", FieldMask::Shallow),
+    ("restartPolicy", FieldMask::Shallow),
+    ("startupProbe", FieldMask::Shallow),
     (
         "securityContext",
-        Kept::Fields(&[
-            ("runAsUser", Kept::Kind),
+        FieldMask::Fields(&[
+            ("runAsUser", FieldMask::Shallow),
             (
                 "capabilities",
-                Kept::Fields(&[("add", Kept::Elements(&Kept::Kind))]),
+                FieldMask::Fields(&[("add", FieldMask::Elements(&FieldMask::Shallow))]),
             ),
         ]),
     ),
     (
         "resources",
-        Kept::Fields(&[("requests", Kept::Entries), ("limits", Kept::Entries)]),
+        FieldMask::Fields(&[
+            ("requests", FieldMask::Entries),
+            ("limits", FieldMask::Entries),
+        ]),
     ),
-    ("volumeMounts", Kept::Elements(&NAMED)),
+    ("volumeMounts", FieldMask::Elements(&NAME_ONLY_MASK)),
 ]);
 
-const VOLUME: Kept = Kept::Fields(&[
-    ("name", Kept::Kind),
+const VOLUME_MASK: FieldMask = FieldMask::Fields(&[
+    ("name", FieldMask::Shallow),
     (
         "projected",
-        Kept::Fields(&[("sources", Kept::Elements(&PROJECTION))]),
+        FieldMask::Fields(&[("sources", FieldMask::Elements(&PROJECTION_MASK))]),
     ),
 ]);
 
-const PROJECTION: Kept = Kept::Fields(&[(
+const PROJECTION_MASK: FieldMask = FieldMask::Fields(&[(
     "serviceAccountToken",
-    Kept::Fields(&[("audience", Kept::Kind)]),
+    FieldMask::Fields(&[("audience", FieldMask::Shallow)]),
 )]);
 
-const NAMED: Kept = Kept::Fields(&[("name", Kept::Kind)]);
+const NAME_ONLY_MASK: FieldMask = FieldMask::Fields(&[("name", FieldMask::Shallow)]);
 
 /// Parses the AdmissionReview fields that injection needs. Fails on invalid JSON or more than
 /// `MAX_VALUES` retained values.
-pub(super) fn read(octets: &[u8]) -> Result<Value, serde_json::Error> {
-    let left = Cell::new(MOST_VALUES);
-    let mut deserializer = serde_json::Deserializer::from_slice(octets);
-    let review = Reader {
-        kept: &REVIEW,
-        left: &left,
+pub(super) fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
+    let remaining = Cell::new(MAX_VALUES);
+    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    let review = MaskedSeed {
+        mask: &REVIEW_MASK,
+        remaining: &remaining,
     };
     let review = review.deserialize(&mut deserializer)?;
     deserializer.end()?;
@@ -114,30 +117,30 @@ pub(super) fn read(octets: &[u8]) -> Result<Value, serde_json::Error> {
 }
 
 #[derive(Clone, Copy)]
-struct Reader<'a> {
-    kept: &'static Kept,
-    left: &'a Cell<usize>,
+struct MaskedSeed<'a> {
+    mask: &'static FieldMask,
+    remaining: &'a Cell<usize>,
 }
 
-impl Reader<'_> {
-    fn of(self, kept: &'static Kept) -> Self {
-        Self { kept, ..self }
+impl MaskedSeed<'_> {
+    fn with_mask(self, mask: &'static FieldMask) -> Self {
+        Self { mask, ..self }
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Reader<'_> {
+impl<'de> DeserializeSeed<'de> for MaskedSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
-        let left = self.left.get().checked_sub(1);
-        let left =
-            left.ok_or_else(|| D::Error::custom("the AdmissionReview has too many values"))?;
-        self.left.set(left);
+        let remaining = self.remaining.get().checked_sub(1);
+        let remaining =
+            remaining.ok_or_else(|| D::Error::custom("the AdmissionReview has too many values"))?;
+        self.remaining.set(remaining);
         deserializer.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Reader<'_> {
+impl<'de> Visitor<'de> for MaskedSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -170,8 +173,8 @@ impl<'de> Visitor<'de> for Reader<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
         let mut values = Vec::new();
-        if let Kept::Elements(kept) = self.kept {
-            while let Some(value) = list.next_element_seed(self.of(kept))? {
+        if let FieldMask::Elements(mask) = self.mask {
+            while let Some(value) = list.next_element_seed(self.with_mask(mask))? {
                 values.push(value);
             }
         } else {
@@ -182,18 +185,18 @@ impl<'de> Visitor<'de> for Reader<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut values = Map::new();
-        match self.kept {
-            Kept::Entries => {
+        match self.mask {
+            FieldMask::Entries => {
                 while let Some(key) = map.next_key::<String>()? {
-                    let value = map.next_value_seed(self.of(&Kept::Kind))?;
+                    let value = map.next_value_seed(self.with_mask(&FieldMask::Shallow))?;
                     values.insert(key, value);
                 }
             }
-            Kept::Fields(fields) => {
+            FieldMask::Fields(fields) => {
                 while let Some(key) = map.next_key::<String>()? {
                     match fields.iter().find(|(name, _)| *name == key) {
-                        Some((_, kept)) => {
-                            let value = map.next_value_seed(self.of(kept))?;
+                        Some((_, mask)) => {
+                            let value = map.next_value_seed(self.with_mask(mask))?;
                             values.insert(key, value);
                         }
                         None => {
@@ -202,7 +205,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
                     }
                 }
             }
-            Kept::Kind | Kept::Elements(_) => {
+            FieldMask::Shallow | FieldMask::Elements(_) => {
                 while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
             }
         }
@@ -217,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_decides_about_a_pod_is_read_and_nothing_else() {
+    fn keeps_only_fields_needed_for_injection() {
         let container = json!({
             "name": "getvpn",
             "restartPolicy": "Always",
@@ -245,7 +248,7 @@ mod tests {
                 },
             },
         });
-        let kept = json!({ "request": {
+        let expected = json!({ "request": {
             "uid": "1",
             "namespace": "shop",
             "dryRun": true,
@@ -266,22 +269,25 @@ mod tests {
                 },
             },
         } });
-        assert_eq!(read(review.to_string().as_bytes()).expect("read"), kept);
-        assert!(read(b"{} {}").is_err(), "two documents");
+        assert_eq!(
+            parse(review.to_string().as_bytes()).expect("read"),
+            expected
+        );
+        assert!(parse(b"{} {}").is_err(), "two documents");
     }
 
     #[test]
-    fn a_long_list_is_passed_over_where_it_means_nothing_and_refused_where_it_does() {
-        let zeros = format!("[0{}]", ",0".repeat(MOST_VALUES));
-        assert_eq!(read(zeros.as_bytes()).expect("read"), json!([]));
+    fn skips_long_irrelevant_list_and_rejects_long_relevant_list() {
+        let zeros = format!("[0{}]", ",0".repeat(MAX_VALUES));
+        assert_eq!(parse(zeros.as_bytes()).expect("read"), json!([]));
         let containers =
             format!(r#"{{"request":{{"object":{{"spec":{{"containers":{zeros}}}}}}}}}"#);
-        let refused = read(containers.as_bytes())
+        let error = parse(containers.as_bytes())
             .expect_err("too many")
             .to_string();
         assert!(
-            refused.starts_with("the AdmissionReview has too many values"),
-            "{refused}"
+            error.starts_with("the AdmissionReview has too many values"),
+            "{error}"
         );
     }
 }

@@ -4,7 +4,7 @@ use rustls_pki_types::pem::{PemObject, SectionKind};
 use zeroize::Zeroizing;
 
 use super::PemError;
-use super::der_detection::content;
+use super::der_detection::element_content;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -21,21 +21,21 @@ pub(super) struct Block<'a> {
 }
 
 /// Parses all PEM blocks in `text`. Lines that start with `#` are comments.
-pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
+pub(super) fn parse_all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
     let mut blocks = Vec::new();
     let mut open: Option<Block<'_>> = None;
     for (line, mut rest) in lines(text) {
-        while let Some((before, mark, after)) = next_mark(rest) {
-            take(open.as_mut(), before, line)?;
-            let (label, behind) = after
+        while let Some((before, marker, after)) = split_at_marker(rest) {
+            append_text(open.as_mut(), before, line)?;
+            let (label, remainder) = after
                 .split_once(DASHES)
                 .filter(|(label, _)| is_label(label))
                 .ok_or_else(|| {
                     PemError(format!(
-                        "line {line} is malformed: expected `{mark}LABEL{DASHES}`"
+                        "line {line} is malformed: expected `{marker}LABEL{DASHES}`"
                     ))
                 })?;
-            open = match (open.take(), mark) {
+            open = match (open.take(), marker) {
                 (None, BEGIN) => Some(Block {
                     label,
                     line,
@@ -46,24 +46,24 @@ pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
                     blocks.push(block);
                     None
                 }
-                (Some(block), _) => return Err(block.endless()),
+                (Some(block), _) => return Err(block.unterminated_error()),
                 (None, _) => {
-                    let what =
+                    let message =
                         format!("line {line} has an END {label} marker without a matching BEGIN");
-                    return Err(PemError(what));
+                    return Err(PemError(message));
                 }
             };
-            rest = behind;
+            rest = remainder;
         }
-        take(open.as_mut(), rest, line)?;
+        append_text(open.as_mut(), rest, line)?;
     }
-    open.map_or(Ok(blocks), |block| Err(block.endless()))
+    open.map_or(Ok(blocks), |block| Err(block.unterminated_error()))
 }
 
 /// Returns whether `text` looks like a PEM label: short and uppercase. Other text could be secret
 /// and is never quoted in errors.
 fn is_label(text: &str) -> bool {
-    let allowed = |octet: u8| matches!(octet, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
+    let allowed = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
     text.len() <= 40 && text.bytes().all(allowed)
 }
 
@@ -79,20 +79,29 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Splits `text` at the next BEGIN or END marker into the text before, the marker, and the text
 /// after.
-fn next_mark(text: &str) -> Option<(&str, &'static str, &str)> {
-    let marks = [BEGIN, END].into_iter();
-    let found = marks.filter_map(|mark| Some((text.find(mark)?, mark)));
-    let (at, mark) = found.min()?;
-    Some((text.get(..at)?, mark, text.get(at + mark.len()..)?))
+fn split_at_marker(text: &str) -> Option<(&str, &'static str, &str)> {
+    let markers = [BEGIN, END].into_iter();
+    let found = markers.filter_map(|marker| Some((text.find(marker)?, marker)));
+    let (offset, marker) = found.min()?;
+    Some((
+        text.get(..offset)?,
+        marker,
+        text.get(offset + marker.len()..)?,
+    ))
 }
 
 /// Appends the text between markers to the open block. Outside a block, it only checks for a
 /// malformed BEGIN marker.
-fn take<'a>(open: Option<&mut Block<'a>>, text: &'a str, line: usize) -> Result<(), PemError> {
+fn append_text<'a>(
+    open: Option<&mut Block<'a>>,
+    text: &'a str,
+    line: usize,
+) -> Result<(), PemError> {
     let Some(block) = open else {
         if text.contains("BEGIN CERTIFICATE") {
-            let what = format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{DASHES}`");
-            return Err(PemError(what));
+            let message =
+                format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{DASHES}`");
+            return Err(PemError(message));
         }
         return Ok(());
     };
@@ -101,18 +110,19 @@ fn take<'a>(open: Option<&mut Block<'a>>, text: &'a str, line: usize) -> Result<
         return Ok(());
     }
     let text = text.trim();
-    let is_base64 = |octet: u8| octet.is_ascii_alphanumeric() || b"+/= \t".contains(&octet);
+    let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/= \t".contains(&byte);
     if !text.bytes().all(is_base64) {
         let label = block.label;
-        let what = format!("line {line} is malformed: invalid base64 character in a {label} block");
-        return Err(PemError(what));
+        let message =
+            format!("line {line} is malformed: invalid base64 character in a {label} block");
+        return Err(PemError(message));
     }
     block.base64.push(text);
     Ok(())
 }
 
 impl Block<'_> {
-    fn endless(&self) -> PemError {
+    fn unterminated_error(&self) -> PemError {
         let Self { label, line, .. } = self;
         PemError(format!(
             "the {label} block at line {line} is unterminated: `{END}{label}{DASHES}` is missing"
@@ -120,7 +130,7 @@ impl Block<'_> {
     }
 
     /// Decodes the block's base64 content to DER.
-    pub(super) fn der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
+    pub(super) fn decode_der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
         // Use the constant-time base64 decoder of `rustls_pki_types`. It supports only some labels,
         // so wrap the data as a `PRIVATE KEY`.
         let (begin, end) = (
@@ -136,7 +146,7 @@ impl Block<'_> {
         <(SectionKind, Vec<u8>)>::from_pem_slice(pem.as_bytes())
             .map(|(_, der)| Zeroizing::new(der))
             .ok()
-            .filter(|der| content(der).is_some())
+            .filter(|der| element_content(der).is_some())
             .ok_or_else(|| {
                 let Self { label, line, .. } = self;
                 PemError(format!(

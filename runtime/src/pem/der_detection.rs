@@ -2,7 +2,7 @@
 
 /// The type of a DER file, inferred from its first elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Binary {
+pub(super) enum DerKind {
     /// Any other DER structure, such as a certificate.
     Other,
     /// A private key as PKCS#8, SEC1 or PKCS#1.
@@ -11,11 +11,11 @@ pub(super) enum Binary {
     Pkcs12,
 }
 
-impl Binary {
+impl DerKind {
     /// Classifies `bytes`, or returns `None` if they are not exactly one DER SEQUENCE.
-    pub(super) fn of(octets: &[u8]) -> Option<Self> {
+    pub(super) fn detect(bytes: &[u8]) -> Option<Self> {
         const SEQUENCE: u8 = 0x30;
-        let content = content(octets).filter(|_| octets.first() == Some(&SEQUENCE))?;
+        let content = element_content(bytes).filter(|_| bytes.first() == Some(&SEQUENCE))?;
         Some(match content {
             // The first element is a version INTEGER: 3 for PKCS#12, and 0 or 1 for private keys.
             [2, 1, 3, ..] => Self::Pkcs12,
@@ -24,7 +24,7 @@ impl Binary {
         })
     }
 
-    pub(super) fn no_certificate(self, file: &str) -> String {
+    pub(super) fn certificate_error_message(self, file: &str) -> String {
         match self {
             Self::PrivateKey => "contains a DER private key instead of a certificate".to_owned(),
             Self::Pkcs12 => format!(
@@ -36,7 +36,7 @@ impl Binary {
         }
     }
 
-    pub(super) fn no_private_key(self, file: &str) -> String {
+    pub(super) fn private_key_error_message(self, file: &str) -> String {
         match self {
             Self::Pkcs12 => format!(
                 "is PKCS#12, not PEM; extract the key with `(umask 077; openssl pkcs12 -nocerts \
@@ -50,7 +50,7 @@ impl Binary {
 }
 
 /// Returns the content bytes of `der` if it is exactly one complete DER element.
-pub(super) fn content(der: &[u8]) -> Option<&[u8]> {
+pub(super) fn element_content(der: &[u8]) -> Option<&[u8]> {
     let (&first, rest) = der.get(1..)?.split_first()?;
     let (length, content) = if first < 0x80 {
         (usize::from(first), rest)

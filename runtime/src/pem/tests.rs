@@ -7,23 +7,23 @@ use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::*;
 
-struct Pair {
+struct CertifiedKey {
     certificate: rcgen::Certificate,
     key: KeyPair,
 }
 
-static PAIRS: LazyLock<Vec<Pair>> = LazyLock::new(|| {
+static CERTIFIED_KEYS: LazyLock<Vec<CertifiedKey>> = LazyLock::new(|| {
     let pair = |name: &str| {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let parameters = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         let certificate = parameters.self_signed(&key).expect("a certificate");
-        Pair { certificate, key }
+        CertifiedKey { certificate, key }
     };
     ["edge", "wan", "lan"].map(pair).into()
 });
 
 fn pem(index: usize) -> String {
-    PAIRS[index]
+    CERTIFIED_KEYS[index]
         .certificate
         .pem()
         .trim_end()
@@ -31,16 +31,16 @@ fn pem(index: usize) -> String {
 }
 
 fn der(index: usize) -> Vec<u8> {
-    PAIRS[index].certificate.der().to_vec()
+    CERTIFIED_KEYS[index].certificate.der().to_vec()
 }
 
-fn found(octets: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    let found = certificates(octets, "a.pem").map_err(|error| error.to_string())?;
+fn parse_certificates(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    let found = certificates(bytes, "a.pem").map_err(|error| error.to_string())?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
 }
 
 #[test]
-fn every_ordinary_form_gives_all_certificates() {
+fn parses_certificates_in_all_common_layouts() {
     let (one, two) = (pem(0), pem(1));
     let both = format!("{one}\n{two}\n");
     let forms = [
@@ -73,29 +73,33 @@ fn every_ordinary_form_gives_all_certificates() {
             "with a key and a disabled certificate",
             format!(
                 "{one}\n{}{two}\n#{}\n",
-                PAIRS[0].key.serialize_pem(),
+                CERTIFIED_KEYS[0].key.serialize_pem(),
                 pem(2).replace('\n', "\n#")
             ),
         ),
     ];
     for (form, text) in forms {
-        let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for octets in [text.into_bytes(), [&b"\xff\xfe"[..], &wide].concat()] {
-            assert_eq!(found(&octets), Ok(vec![der(0), der(1)]), "{form}");
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.into_bytes(), [&b"\xff\xfe"[..], &utf16].concat()] {
+            assert_eq!(
+                parse_certificates(&bytes),
+                Ok(vec![der(0), der(1)]),
+                "{form}"
+            );
         }
     }
     let latin = [b"K\xf6ln\n", one.as_bytes()].concat();
-    assert_eq!(found(&latin), Ok(vec![der(0)]));
+    assert_eq!(parse_certificates(&latin), Ok(vec![der(0)]));
 }
 
 #[test]
-fn what_is_lost_or_something_else_is_named() {
+fn errors_identify_corrupt_or_unexpected_content() {
     let (one, two) = (pem(0), pem(1));
     let middle = one.lines().nth(3).expect("a line");
     let begin = two.lines().count() + 1;
     let end = begin + one.lines().count() - 1;
-    let key = PAIRS[0].key.serialize_pem();
-    for (text, words) in [
+    let key = CERTIFIED_KEYS[0].key.serialize_pem();
+    for (text, expected) in [
         (String::new(), "contains no PEM certificate"),
         (key, "contains no PEM certificate; found a PRIVATE KEY"),
         (
@@ -127,18 +131,18 @@ fn what_is_lost_or_something_else_is_named() {
             "`openssl x509 -in a.pem -out a.pem.pem`",
         ),
     ] {
-        let error = found(text.as_bytes()).expect_err(words);
-        assert!(error.contains(words), "{words}: {error}");
+        let error = parse_certificates(text.as_bytes()).expect_err(expected);
+        assert!(error.contains(expected), "{expected}: {error}");
     }
-    let error = found(&der(0)).expect_err("DER");
+    let error = parse_certificates(&der(0)).expect_err("DER");
     assert!(error.contains("openssl x509 -inform DER"), "{error}");
 }
 
 #[test]
-fn keys_are_read_as_openssl_writes_them_and_others_are_named() {
-    let pkcs8 = PAIRS[0].key.serialize_der();
-    let read = |octets: &[u8]| private_key(octets, "a.key").map_err(|error| error.to_string());
-    let key = read(PAIRS[0].key.serialize_pem().as_bytes()).expect("PKCS#8");
+fn parses_openssl_key_formats_and_explains_unsupported_ones() {
+    let pkcs8 = CERTIFIED_KEYS[0].key.serialize_der();
+    let read = |bytes: &[u8]| private_key(bytes, "a.key").map_err(|error| error.to_string());
+    let key = read(CERTIFIED_KEYS[0].key.serialize_pem().as_bytes()).expect("PKCS#8");
     assert_eq!(key.secret_der(), pkcs8);
     // `openssl ecparam -genkey -name prime256v1` writes the curve first.
     let sec1 = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n\
@@ -155,15 +159,15 @@ fn keys_are_read_as_openssl_writes_them_and_others_are_named() {
         "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMAM",
     );
     let current = pkcs1.replace("RSA PRIVATE", "ENCRYPTED PRIVATE");
-    for (octets, words) in [
+    for (bytes, expected) in [
         (legacy.as_bytes(), "openssl pkey -in a.key"),
         (current.as_bytes(), "openssl pkey -in a.key"),
         (&pkcs8, "openssl pkey -inform DER -in a.key"),
         (pem(0).as_bytes(), "found a CERTIFICATE"),
         (&[0x30, 3, 2, 1, 3], "openssl pkcs12 -nocerts"),
     ] {
-        let error = read(octets).expect_err(words);
-        assert!(error.contains(words), "{error}");
+        let error = read(bytes).expect_err(expected);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -175,27 +179,27 @@ proptest! {
     })]
 
     #[test]
-    fn no_octets_panic(octets in vec(any::<u8>(), 0..200), marks in vec(0..6_usize, 0..6)) {
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..200), marks in vec(0..6_usize, 0..6)) {
         let parts = ["-----BEGIN ", "-----END ", "CERTIFICATE", "PRIVATE KEY", "-----", "\n"];
         let marks: String = marks.into_iter().map(|part| parts[part]).collect();
-        for octets in [octets.clone(), [marks.as_bytes(), &octets].concat(), [&octets, marks.as_bytes()].concat()] {
-            let _ = certificates(&octets, "a.pem");
-            let _ = private_key(&octets, "a.pem");
-            let _ = revocation_lists(&octets);
-            let _ = crate::text::decode(&octets);
+        for bytes in [bytes.clone(), [marks.as_bytes(), &bytes].concat(), [&bytes, marks.as_bytes()].concat()] {
+            let _ = certificates(&bytes, "a.pem");
+            let _ = private_key(&bytes, "a.pem");
+            let _ = revocation_lists(&bytes);
+            let _ = crate::text::decode(&bytes);
         }
     }
 
     #[test]
-    fn no_certificate_is_lost_in_silence(at in any::<prop::sample::Index>(), octet in any::<u8>(), change in 0..3) {
-        let mut octets = format!("{}\n{}\n{}\n", pem(0), pem(1), pem(2)).into_bytes();
-        let at = at.index(octets.len());
+    fn corruption_never_silently_drops_a_certificate(at in any::<prop::sample::Index>(), byte in any::<u8>(), change in 0..3) {
+        let mut bytes = format!("{}\n{}\n{}\n", pem(0), pem(1), pem(2)).into_bytes();
+        let at = at.index(bytes.len());
         match change {
-            0 => octets[at] = octet,
-            1 => octets.insert(at, octet),
-            _ => drop(octets.remove(at)),
+            0 => bytes[at] = byte,
+            1 => bytes.insert(at, byte),
+            _ => drop(bytes.remove(at)),
         }
-        if let Ok(found) = found(&octets) {
+        if let Ok(found) = parse_certificates(&bytes) {
             prop_assert_eq!(found.len(), 3);
         }
     }

@@ -10,41 +10,41 @@ use tokio::task::AbortHandle;
 
 /// Maximum number of concurrent connections without a complete request. Each holds buffers,
 /// especially during a TLS handshake.
-const MOST_UNFINISHED: usize = 1024;
+const MAX_PENDING_CONNECTIONS: usize = 1024;
 
 /// Tracks the open connections of one endpoint and enforces its limits. At most 1024 connections
 /// may be without a complete request.
-pub struct Places {
-    most: usize,
-    most_octets: usize,
-    octets: AtomicUsize,
-    open: Mutex<Vec<Place>>,
+pub struct ConnectionLimiter {
+    max_connections: usize,
+    max_bytes: usize,
+    buffered_bytes: AtomicUsize,
+    connections: Mutex<Vec<TrackedConnection>>,
     /// Number of connections below which new connections are admitted without scanning the list.
-    free_below: AtomicUsize,
+    rescan_threshold: AtomicUsize,
 }
 
-struct Place {
+struct TrackedConnection {
     source: IpAddr,
-    visit: Arc<Visit>,
+    usage: Arc<ConnectionUsage>,
     task: AbortHandle,
 }
 
 /// The request state and buffered byte count of one connection.
 #[derive(Debug, Default)]
-pub struct Visit {
+pub struct ConnectionUsage {
     /// Whether a complete request has been received and is being handled.
     busy: AtomicBool,
-    octets: AtomicUsize,
+    bytes: AtomicUsize,
 }
 
-impl Visit {
+impl ConnectionUsage {
     /// Records that a complete request has been received.
-    pub fn arrived(&self) {
+    pub fn mark_busy(&self) {
         self.busy.store(true, Ordering::Relaxed);
     }
 
     /// Records that the request has finished and the connection is waiting for the next.
-    pub fn rests(&self) {
+    pub fn mark_idle(&self) {
         self.busy.store(false, Ordering::Relaxed);
     }
 
@@ -52,74 +52,84 @@ impl Visit {
         self.busy.load(Ordering::Relaxed)
     }
 
-    fn octets(&self) -> usize {
-        self.octets.load(Ordering::Relaxed)
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Creates a limiter for `max_connections` concurrent connections and `max_bytes` of buffered
     /// request data across all of them.
-    pub fn new(most: usize, most_octets: usize) -> Self {
+    pub fn new(max_connections: usize, max_bytes: usize) -> Self {
         Self {
-            most,
-            most_octets,
-            octets: AtomicUsize::new(0),
-            open: Mutex::default(),
-            free_below: AtomicUsize::new(0),
+            max_connections,
+            max_bytes,
+            buffered_bytes: AtomicUsize::new(0),
+            connections: Mutex::default(),
+            rescan_threshold: AtomicUsize::new(0),
         }
     }
 
-    fn open(&self) -> MutexGuard<'_, Vec<Place>> {
-        crate::lock(&self.open)
+    fn lock_connections(&self) -> MutexGuard<'_, Vec<TrackedConnection>> {
+        crate::lock(&self.connections)
     }
 
     /// Decides whether to admit a new connection from `source`, evicting another connection if
     /// necessary.
-    pub fn make_room(&self, source: IpAddr) -> Room {
-        let mut open = self.open();
-        if open.len() < self.free_below.load(Ordering::Relaxed) {
-            return Room::Free;
+    pub fn admit(&self, source: IpAddr) -> AdmitOutcome {
+        let mut connections = self.lock_connections();
+        if connections.len() < self.rescan_threshold.load(Ordering::Relaxed) {
+            return AdmitOutcome::Admitted;
         }
-        open.retain(|place| !place.task.is_finished());
-        let unfinished = open.iter().filter(|place| !place.visit.is_busy()).count();
-        let free_below = self
-            .most
-            .min(open.len() + MOST_UNFINISHED.saturating_sub(unfinished));
+        connections.retain(|entry| !entry.task.is_finished());
+        let pending = connections
+            .iter()
+            .filter(|entry| !entry.usage.is_busy())
+            .count();
+        let limit = self
+            .max_connections
+            .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
         // Rescan after the list grows by 1/16, because finished tasks hold their memory until a
         // scan removes them.
-        self.free_below.store(
-            free_below.min(open.len() + open.len() / 16),
+        self.rescan_threshold.store(
+            limit.min(connections.len() + connections.len() / 16),
             Ordering::Relaxed,
         );
-        if open.len() < free_below {
-            return Room::Free;
+        if connections.len() < limit {
+            return AdmitOutcome::Admitted;
         }
         // Prefer connections without a complete request: evict the oldest from the address that has
         // the most of them.
         let victim =
-            first_of_the_most(&open, |place| usize::from(!place.visit.is_busy())).or_else(|| {
-                // Abort an in-flight request only in favour of an address with fewer connections.
-                let own = open.iter().filter(|place| place.source == source).count();
-                let victim = first_of_the_most(&open, |_| 1)?;
-                let holder = open.get(victim)?.source;
-                let theirs = open.iter().filter(|place| place.source == holder).count();
-                (theirs > own + 1).then_some(victim)
-            });
+            oldest_of_heaviest_source(&connections, |entry| usize::from(!entry.usage.is_busy()))
+                .or_else(|| {
+                    // Abort an in-flight request only in favour of an address with fewer connections.
+                    let source_count = connections
+                        .iter()
+                        .filter(|entry| entry.source == source)
+                        .count();
+                    let victim = oldest_of_heaviest_source(&connections, |_| 1)?;
+                    let holder = connections.get(victim)?.source;
+                    let holder_count = connections
+                        .iter()
+                        .filter(|entry| entry.source == holder)
+                        .count();
+                    (holder_count > source_count + 1).then_some(victim)
+                });
         match victim {
             Some(victim) => {
-                self.close(&mut open, victim);
-                Room::Made
+                self.evict(&mut connections, victim);
+                AdmitOutcome::EvictedOther
             }
-            None => Room::None,
+            None => AdmitOutcome::Rejected,
         }
     }
 
     /// Starts tracking a connection that `task` serves.
-    pub fn enter(&self, source: IpAddr, visit: Arc<Visit>, task: AbortHandle) {
-        self.open().push(Place {
+    pub fn register(&self, source: IpAddr, usage: Arc<ConnectionUsage>, task: AbortHandle) {
+        self.lock_connections().push(TrackedConnection {
             source,
-            visit,
+            usage,
             task,
         });
     }
@@ -127,72 +137,78 @@ impl Places {
     /// Adds `bytes` of an incoming request to the buffered total. Over the limit, evicts the
     /// largest request of the address that buffers the most. Returns `false` if that is the
     /// caller's own request, which must then fail.
-    pub fn hold(&self, visit: &Arc<Visit>, octets: usize) -> bool {
-        visit.octets.fetch_add(octets, Ordering::Relaxed);
-        let mut all = self.octets.fetch_add(octets, Ordering::Relaxed) + octets;
-        while all > self.most_octets {
-            let mut open = self.open();
-            let Some(source) = first_of_the_most(&open, |place| place.visit.octets())
-                .and_then(|place| Some(open.get(place)?.source))
+    pub fn reserve_bytes(&self, usage: &Arc<ConnectionUsage>, bytes: usize) -> bool {
+        usage.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let mut total = self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        while total > self.max_bytes {
+            let mut connections = self.lock_connections();
+            let Some(source) = oldest_of_heaviest_source(&connections, |entry| entry.usage.bytes())
+                .and_then(|entry| Some(connections.get(entry)?.source))
             else {
                 return false;
             };
-            let largest = open
+            let largest = connections
                 .iter()
                 .enumerate()
-                .filter(|(_, place)| place.source == source)
-                .max_by_key(|(_, place)| place.visit.octets())
-                .map(|(place, _)| place);
+                .filter(|(_, entry)| entry.source == source)
+                .max_by_key(|(_, entry)| entry.usage.bytes())
+                .map(|(entry, _)| entry);
             match largest {
-                Some(place)
-                    if open
-                        .get(place)
-                        .is_some_and(|it| !Arc::ptr_eq(&it.visit, visit)) =>
+                Some(entry)
+                    if connections
+                        .get(entry)
+                        .is_some_and(|it| !Arc::ptr_eq(&it.usage, usage)) =>
                 {
-                    self.close(&mut open, place);
+                    self.evict(&mut connections, entry);
                 }
                 _ => return false,
             }
-            all = self.octets.load(Ordering::Relaxed);
+            total = self.buffered_bytes.load(Ordering::Relaxed);
         }
         true
     }
 
     /// Releases all bytes reserved by a connection.
-    pub fn release(&self, visit: &Visit) {
-        let octets = visit.octets.swap(0, Ordering::Relaxed);
-        self.octets.fetch_sub(octets, Ordering::Relaxed);
+    pub fn release_bytes(&self, usage: &ConnectionUsage) {
+        let bytes = usage.bytes.swap(0, Ordering::Relaxed);
+        self.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn close(&self, open: &mut Vec<Place>, place: usize) {
-        let place = open.remove(place);
-        place.task.abort();
-        self.release(&place.visit);
+    fn evict(&self, connections: &mut Vec<TrackedConnection>, entry: usize) {
+        let entry = connections.remove(entry);
+        entry.task.abort();
+        self.release_bytes(&entry.usage);
     }
 }
 
 /// The limiter's decision on a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
-    Free,
+pub enum AdmitOutcome {
+    Admitted,
     /// The connection was admitted after another connection was evicted.
-    Made,
-    None,
+    EvictedOther,
+    Rejected,
 }
 
 /// Finds the address with the highest total `weight` and returns the index of its oldest connection
 /// with non-zero weight. Ties go to the oldest connection.
-fn first_of_the_most(open: &[Place], count: impl Fn(&Place) -> usize) -> Option<usize> {
-    let mut all: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for place in open {
-        *all.entry(place.source).or_default() += count(place);
+fn oldest_of_heaviest_source(
+    connections: &[TrackedConnection],
+    weight: impl Fn(&TrackedConnection) -> usize,
+) -> Option<usize> {
+    let mut totals: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for entry in connections {
+        *totals.entry(entry.source).or_default() += weight(entry);
     }
-    let counting = open.iter().enumerate().filter(|(_, it)| count(it) > 0);
-    counting
+    let candidates = connections
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| weight(it) > 0);
+    candidates
         // `max_by_key` returns the last maximum, so reverse the order to get the oldest connection.
         .rev()
-        .max_by_key(|(_, place)| all.get(&place.source).copied())
-        .map(|(place, _)| place)
+        .max_by_key(|(_, entry)| totals.get(&entry.source).copied())
+        .map(|(entry, _)| entry)
 }
 
 #[cfg(test)]
@@ -206,63 +222,73 @@ mod tests {
     }
 
     /// Builds a full limiter with one connection for each `(host, is_busy)` pair.
-    fn places(tasks: &mut JoinSet<()>, hosts: &[(u8, bool)]) -> Places {
-        let places = Places::new(hosts.len(), 1 << 20);
+    fn full_limiter(tasks: &mut JoinSet<()>, hosts: &[(u8, bool)]) -> ConnectionLimiter {
+        let limiter = ConnectionLimiter::new(hosts.len(), 1 << 20);
         for (host, busy) in hosts {
-            let visit = Arc::<Visit>::default();
-            visit.busy.store(*busy, Ordering::Relaxed);
+            let usage = Arc::<ConnectionUsage>::default();
+            usage.busy.store(*busy, Ordering::Relaxed);
             let task = tasks.spawn(std::future::pending::<()>());
-            places.enter(address(*host), visit, task);
+            limiter.register(address(*host), usage, task);
         }
-        places
+        limiter
     }
 
-    fn left(places: &Places) -> Vec<IpAddr> {
-        places.open().iter().map(|place| place.source).collect()
+    fn remaining_sources(limiter: &ConnectionLimiter) -> Vec<IpAddr> {
+        limiter
+            .lock_connections()
+            .iter()
+            .map(|entry| entry.source)
+            .collect()
     }
 
     #[tokio::test]
-    async fn a_request_under_way_makes_room_for_an_address_that_has_fewer() {
+    async fn evicts_busy_connection_for_address_with_fewer() {
         let mut tasks = JoinSet::new();
         let busy = [(2, true), (3, true), (3, true), (3, true)];
-        let places = places(&mut tasks, &busy);
+        let limiter = full_limiter(&mut tasks, &busy);
         assert_eq!(
-            places.make_room(address(3)),
-            Room::None,
+            limiter.admit(address(3)),
+            AdmitOutcome::Rejected,
             "this address already has the most connections"
         );
-        assert_eq!(places.make_room(address(4)), Room::Made);
-        assert_eq!(left(&places), [2, 3, 3].map(address));
-        assert_eq!(places.make_room(address(4)), Room::Free);
+        assert_eq!(limiter.admit(address(4)), AdmitOutcome::EvictedOther);
+        assert_eq!(remaining_sources(&limiter), [2, 3, 3].map(address));
+        assert_eq!(limiter.admit(address(4)), AdmitOutcome::Admitted);
     }
 
     #[tokio::test]
-    async fn whoever_waits_for_the_rest_of_a_request_goes_before_requests_under_way() {
+    async fn evicts_partial_request_before_busy_connection() {
         let mut tasks = JoinSet::new();
-        let places = places(&mut tasks, &[(3, true), (3, true), (3, true), (2, false)]);
-        assert_eq!(places.make_room(address(3)), Room::Made);
-        assert_eq!(left(&places), [3, 3, 3].map(address));
+        let limiter = full_limiter(&mut tasks, &[(3, true), (3, true), (3, true), (2, false)]);
+        assert_eq!(limiter.admit(address(3)), AdmitOutcome::EvictedOther);
+        assert_eq!(remaining_sources(&limiter), [3, 3, 3].map(address));
     }
 
     #[tokio::test]
-    async fn the_address_that_holds_the_most_octets_gives_up_its_largest_request() {
+    async fn evicts_largest_request_of_address_buffering_most_bytes() {
         let mut tasks = JoinSet::new();
-        let mut places = places(&mut tasks, &[(2, false), (3, false), (3, false)]);
-        places.most_octets = 100;
-        let visits: Vec<_> = {
-            let open = places.open();
-            open.iter().map(|place| Arc::clone(&place.visit)).collect()
+        let mut limiter = full_limiter(&mut tasks, &[(2, false), (3, false), (3, false)]);
+        limiter.max_bytes = 100;
+        let usages: Vec<_> = {
+            let connections = limiter.lock_connections();
+            connections
+                .iter()
+                .map(|entry| Arc::clone(&entry.usage))
+                .collect()
         };
-        assert!(places.hold(&visits[0], 40));
-        assert!(places.hold(&visits[1], 20));
-        assert!(places.hold(&visits[2], 40));
-        assert!(places.hold(&visits[0], 5), "another request is evicted");
-        assert_eq!(left(&places), [2, 3].map(address));
+        assert!(limiter.reserve_bytes(&usages[0], 40));
+        assert!(limiter.reserve_bytes(&usages[1], 20));
+        assert!(limiter.reserve_bytes(&usages[2], 40));
         assert!(
-            !places.hold(&visits[0], 50),
+            limiter.reserve_bytes(&usages[0], 5),
+            "another request is evicted"
+        );
+        assert_eq!(remaining_sources(&limiter), [2, 3].map(address));
+        assert!(
+            !limiter.reserve_bytes(&usages[0], 50),
             "this request is now the largest"
         );
-        places.release(&visits[0]);
-        assert_eq!(places.octets.load(Ordering::Relaxed), 20);
+        limiter.release_bytes(&usages[0]);
+        assert_eq!(limiter.buffered_bytes.load(Ordering::Relaxed), 20);
     }
 }

@@ -18,7 +18,7 @@ pub enum Format {
 impl Format {
     /// Selects the format from a request's `Accept` headers. The classic format is the default
     /// unless OpenMetrics is explicitly accepted.
-    pub fn accepted<'a>(headers: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn negotiate<'a>(headers: impl IntoIterator<Item = &'a str>) -> Self {
         let (mut open_metrics, mut classic) = (0.0, 0.0);
         for range in headers.into_iter().flat_map(|header| header.split(',')) {
             let mut parts = range.split(';').map(str::trim);
@@ -54,12 +54,12 @@ impl Format {
     }
 
     /// Encodes the metrics of `registry` in this format. Fails if any metric cannot be encoded.
-    pub fn write(self, registry: &Registry) -> Result<String, fmt::Error> {
+    pub fn encode(self, registry: &Registry) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, registry)?;
         Ok(match self {
             Self::OpenMetrics => text,
-            Self::Classic => classic(&text),
+            Self::Classic => convert_to_classic(&text),
         })
     }
 }
@@ -68,7 +68,7 @@ impl Format {
 ///
 /// Samples are unchanged. Counter names get the `_total` suffix of their samples, `info` metrics
 /// become gauges, and `# EOF` is dropped.
-fn classic(open_metrics: &str) -> String {
+fn convert_to_classic(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";
     for line in open_metrics.lines() {
@@ -78,14 +78,14 @@ fn classic(open_metrics: &str) -> String {
             .strip_prefix("# TYPE ")
             .and_then(|typed| typed.split_once(' '))
         {
-            let (ending, kind) = match kind {
+            let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
                 "info" => ("_info", "gauge"),
                 "unknown" => ("", "untyped"),
                 _ => ("", kind),
             };
             text.push_str(&format!(
-                "# HELP {name}{ending} {help}\n# TYPE {name}{ending} {kind}\n"
+                "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n"
             ));
         } else if !line.starts_with('#') {
             text.push_str(line);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_gets_open_metrics_when_it_prefers_it_and_the_classic_format_otherwise() {
+    fn negotiates_format_from_accept_headers() {
         for (accept, expected) in [
             (
                 // The header sent by Prometheus 2.42.
@@ -129,25 +129,25 @@ mod tests {
             ("*/*", Format::Classic),
             (";=,", Format::Classic),
         ] {
-            assert_eq!(Format::accepted([accept]), expected, "{accept}");
+            assert_eq!(Format::negotiate([accept]), expected, "{accept}");
         }
-        assert_eq!(Format::accepted([]), Format::Classic);
-        let apart = ["text/plain;q=0.5", "application/openmetrics-text"];
-        assert_eq!(Format::accepted(apart), Format::OpenMetrics);
+        assert_eq!(Format::negotiate([]), Format::Classic);
+        let separate_headers = ["text/plain;q=0.5", "application/openmetrics-text"];
+        assert_eq!(Format::negotiate(separate_headers), Format::OpenMetrics);
     }
 
     #[test]
-    fn counters_and_facts_have_their_classic_names() {
+    fn classic_format_adds_counter_and_info_suffixes() {
         let mut registry = Registry::default();
         registry.register("turns", "How often it turned", Counter::<u64>::default());
         registry.register("build", "What runs", Info::new([("version", "1")]));
-        let text = Format::Classic.write(&registry).expect("written");
+        let text = Format::Classic.encode(&registry).expect("written");
         assert_eq!(
             text,
             "# HELP turns_total How often it turned.\n# TYPE turns_total counter\nturns_total 0\n\
              # HELP build_info What runs.\n# TYPE build_info gauge\nbuild_info{version=\"1\"} 1\n"
         );
-        let text = Format::OpenMetrics.write(&registry).expect("written");
+        let text = Format::OpenMetrics.encode(&registry).expect("written");
         assert!(text.contains("# TYPE turns counter\n"), "{text}");
         assert!(text.ends_with("# EOF\n"), "{text}");
     }

@@ -6,36 +6,36 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Interval at which files are checked for changes.
-pub const PERIOD: Duration = Duration::from_secs(2);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A set of watched files, with their metadata from the last check.
-pub struct Watched {
+pub struct FileWatcher {
     paths: Vec<PathBuf>,
-    seen: Vec<Signature>,
+    stamps: Vec<FileStamp>,
 }
 
 /// A file's device, inode, modification time and size; `None` if the file does not exist.
-type Signature = Option<(u64, u64, i64, i64, u64)>;
+type FileStamp = Option<(u64, u64, i64, i64, u64)>;
 
-impl Watched {
+impl FileWatcher {
     /// Starts watching `paths`. Create the watcher before reading the files, so that no change is
     /// missed.
     pub fn new(paths: Vec<PathBuf>) -> Self {
-        let seen = look(&paths);
-        Self { paths, seen }
+        let stamps = read_stamps(&paths);
+        Self { paths, stamps }
     }
 
     /// Returns whether any file changed since the previous check.
     pub fn changed(&mut self) -> bool {
-        let now = look(&self.paths);
-        let changed = now != self.seen;
-        self.seen = now;
+        let current = read_stamps(&self.paths);
+        let changed = current != self.stamps;
+        self.stamps = current;
         changed
     }
 }
 
-fn look(paths: &[PathBuf]) -> Vec<Signature> {
-    let signature = |path: &PathBuf| {
+fn read_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
+    let stamp = |path: &PathBuf| {
         let data = std::fs::metadata(path).ok()?;
         Some((
             data.dev(),
@@ -45,7 +45,7 @@ fn look(paths: &[PathBuf]) -> Vec<Signature> {
             data.size(),
         ))
     };
-    paths.iter().map(signature).collect()
+    paths.iter().map(stamp).collect()
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn a_swapped_link_above_a_file_is_noticed_once() {
+    fn detects_symlink_swap_once() {
         let home = tempfile::tempdir().expect("temporary directory");
         for version in ["a", "b"] {
             let directory = home.path().join(version);
@@ -66,14 +66,14 @@ mod tests {
         symlink("a", &data).expect("linked");
         let file = home.path().join("tls.crt");
         symlink("..data/tls.crt", &file).expect("linked");
-        let mut watched = Watched::new(vec![file.clone(), home.path().join("absent")]);
-        assert!(!watched.changed());
+        let mut watcher = FileWatcher::new(vec![file.clone(), home.path().join("absent")]);
+        assert!(!watcher.changed());
         let next = home.path().join("..next");
         symlink("b", &next).expect("linked");
         std::fs::rename(&next, &data).expect("swapped");
-        assert!(watched.changed());
-        assert!(!watched.changed());
+        assert!(watcher.changed());
+        assert!(!watcher.changed());
         std::fs::write(home.path().join("absent"), "").expect("written");
-        assert!(watched.changed());
+        assert!(watcher.changed());
     }
 }

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     /// Reads a field of `/proc/self/status`, in KiB.
-    fn status(field: &str) -> u64 {
+    fn proc_status_kib(field: &str) -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").expect("readable");
         let value = status.lines().find_map(|line| line.strip_prefix(field));
         let number = value.and_then(|value| value.split_whitespace().nth(1));
@@ -56,15 +56,15 @@ mod tests {
     }
 
     #[test]
-    fn memory_mapped_later_is_locked_too_and_stays_away_until_it_is_touched() {
+    fn future_mappings_are_locked_but_not_resident() {
         let hardening = apply();
-        let (locked, resident) = (status("VmLck"), status("VmRSS"));
+        let (locked, resident) = (proc_status_kib("VmLck"), proc_status_kib("VmRSS"));
         // Allocate far more than concurrent tests do, so that they cannot affect the result.
         let later = std::hint::black_box(vec![0_u8; 1 << 30]);
         let half = 1 << 19;
-        let is_locked = status("VmLck").saturating_sub(locked) > half;
+        let is_locked = proc_status_kib("VmLck").saturating_sub(locked) > half;
         assert_eq!(is_locked, hardening.memory_locked);
-        assert!(status("VmRSS").saturating_sub(resident) < half);
+        assert!(proc_status_kib("VmRSS").saturating_sub(resident) < half);
         drop(later);
     }
 }

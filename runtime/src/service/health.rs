@@ -9,14 +9,14 @@ use tokio::sync::watch;
 /// Shared readiness and liveness of one process.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
-    inner: Arc<watch::Sender<State>>,
+    inner: Arc<watch::Sender<HealthState>>,
 }
 
 /// The readiness blockers and the fatal error, if any, of a process.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct HealthState {
     blockers: BTreeMap<&'static str, String>,
-    dead: Option<String>,
+    fatal_error: Option<String>,
 }
 
 impl Health {
@@ -26,11 +26,11 @@ impl Health {
     }
 
     /// Adds or updates the readiness blocker `name`. `reason` appears in the readiness response.
-    pub fn block(&self, name: &'static str, why: impl Into<String>) {
-        let why = why.into();
+    pub fn block(&self, name: &'static str, reason: impl Into<String>) {
+        let reason = reason.into();
         self.inner.send_if_modified(|state| {
-            let before = state.blockers.insert(name, why.clone());
-            before.as_ref() != Some(&why)
+            let previous = state.blockers.insert(name, reason.clone());
+            previous.as_ref() != Some(&reason)
         });
     }
 
@@ -41,34 +41,39 @@ impl Health {
     }
 
     /// Marks the process as permanently failed, so that liveness checks fail from now on.
-    pub fn fail(&self, why: impl Into<String>) {
+    pub fn fail(&self, reason: impl Into<String>) {
         self.inner
-            .send_modify(|state| state.dead = Some(why.into()));
+            .send_modify(|state| state.fatal_error = Some(reason.into()));
     }
 
     /// Returns `Ok` if the process is ready. Otherwise the error lists one `name: reason` line per
     /// blocker.
     pub fn ready(&self) -> Result<(), String> {
         let state = self.inner.borrow();
-        if state.blockers.is_empty() && state.dead.is_none() {
+        if state.blockers.is_empty() && state.fatal_error.is_none() {
             return Ok(());
         }
         let mut lines: Vec<String> = state
             .blockers
             .iter()
-            .map(|(name, why)| format!("{name}: {why}"))
+            .map(|(name, reason)| format!("{name}: {reason}"))
             .collect();
-        lines.extend(state.dead.as_ref().map(|why| format!("failed: {why}")));
+        lines.extend(
+            state
+                .fatal_error
+                .as_ref()
+                .map(|reason| format!("failed: {reason}")),
+        );
         Err(lines.join("\n"))
     }
 
     /// Returns `Ok` unless the process was marked as failed.
     pub fn live(&self) -> Result<(), String> {
-        self.inner.borrow().dead.clone().map_or(Ok(()), Err)
+        self.inner.borrow().fatal_error.clone().map_or(Ok(()), Err)
     }
 
     /// Returns a receiver that is notified when readiness or liveness changes.
-    pub(crate) fn changes(&self) -> watch::Receiver<State> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<HealthState> {
         self.inner.subscribe()
     }
 }
@@ -78,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readiness_names_every_blocker_until_all_are_gone() {
+    fn readiness_lists_all_blockers_until_removed() {
         let health = Health::new();
         health.block("keys", "not registered");
         health.block("guard", "firewall rules missing");

@@ -29,23 +29,23 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::clock;
-use crate::connection_limiter::{Places, Room, Visit};
+use crate::connection_limiter::{AdmitOutcome, ConnectionLimiter, ConnectionUsage};
 use crate::shutdown::Shutdown;
 
 /// Default time for a client to send its request headers, for endpoints whose clients do not pool
 /// idle connections.
-pub const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers in bytes, and size of the buffer for reading bodies.
-const LONGEST_HEAD: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum number of request bytes that an endpoint buffers across all connections.
-const MOST_OCTETS: usize = 16 << 20;
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
 /// Time that a connection past its maximum age gets to finish its last request.
-const LAST_REQUEST: Duration = Duration::from_secs(60);
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that in-flight requests get to finish at shutdown.
-const ENDING: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about too many connections, so that clients cannot flood the
 /// log.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const OVERLOAD_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Name and limits of an HTTP endpoint.
 #[derive(Clone, Copy, Debug)]
@@ -57,19 +57,19 @@ pub struct Endpoint {
     /// At the limit, a new connection evicts a connection without a complete request, or else a
     /// connection from an address that has more connections than the new client. If neither exists,
     /// the new connection is closed.
-    pub most_connections: usize,
+    pub max_connections: usize,
     /// Maximum idle time before the first request or between requests. Clients must drop pooled
     /// connections sooner, because a request sent just as the server closes is lost.
-    pub longest_pause: Duration,
+    pub idle_timeout: Duration,
     /// Age after which a connection serves only one more response, which carries
     /// `Connection: close`.
-    pub longest_connection: Duration,
+    pub max_connection_age: Duration,
 }
 
 impl Endpoint {
     /// Returns the age at which a connection is closed even if a request is in progress.
-    fn end(&self) -> Duration {
-        self.longest_connection + self.longest_pause + LAST_REQUEST
+    fn hard_timeout(&self) -> Duration {
+        self.max_connection_age + self.idle_timeout + LAST_REQUEST_TIMEOUT
     }
 }
 
@@ -83,7 +83,7 @@ pub struct Caller {
 
 impl Caller {
     /// Creates a caller without a client certificate.
-    pub(crate) const fn unproven(address: SocketAddr) -> Self {
+    pub(crate) const fn unauthenticated(address: SocketAddr) -> Self {
         Self {
             address,
             certificate: None,
@@ -104,8 +104,11 @@ pub(crate) async fn serve<S, F>(
     F: Future<Output = Option<(S, Caller)>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let places = Arc::new(Places::new(endpoint.most_connections, MOST_OCTETS));
-    let mut told: Option<Instant> = None;
+    let limiter = Arc::new(ConnectionLimiter::new(
+        endpoint.max_connections,
+        MAX_BUFFERED_BYTES,
+    ));
+    let mut last_warning: Option<Instant> = None;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -120,86 +123,89 @@ pub(crate) async fn serve<S, F>(
                 continue;
             }
         };
-        let room = places.make_room(peer.ip());
-        if room != Room::Free {
+        let admission = limiter.admit(peer.ip());
+        if admission != AdmitOutcome::Admitted {
             let now = clock::now();
-            if told.is_none_or(|at| now.saturating_duration_since(at) >= TELL_EVERY) {
-                told = Some(now);
+            if last_warning
+                .is_none_or(|at| now.saturating_duration_since(at) >= OVERLOAD_LOG_INTERVAL)
+            {
+                last_warning = Some(now);
                 tracing::warn!(endpoint = endpoint.name, %peer, "too many connections; closing an idle connection, a connection of the busiest client, or the new connection");
             }
-            if room == Room::None {
+            if admission == AdmitOutcome::Rejected {
                 continue;
             }
         }
         // Disable Nagle's algorithm, so that small messages on upgraded connections are not
         // delayed. This fails only if the peer has disconnected.
         let _ = stream.set_nodelay(true);
-        let visit = Arc::<Visit>::default();
+        let usage = Arc::<ConnectionUsage>::default();
         let handshake = handshake(stream, peer);
-        let guest = (Arc::clone(&places), Arc::clone(&visit));
+        let accounting = (Arc::clone(&limiter), Arc::clone(&usage));
         let (router, shutdown) = (router.clone(), shutdown.clone());
         let connection = async move {
             if let Some((stream, caller)) = handshake.await {
-                answer(endpoint, stream, caller, router, guest, shutdown).await;
+                serve_connection(endpoint, stream, caller, router, accounting, shutdown).await;
             }
         };
         let task = tasks.spawn(async move {
-            if tokio::time::timeout(endpoint.end(), connection)
+            if tokio::time::timeout(endpoint.hard_timeout(), connection)
                 .await
                 .is_err()
             {
                 tracing::debug!(endpoint = endpoint.name, %peer, "closing a connection that was open too long");
             }
         });
-        places.enter(peer.ip(), visit, task);
+        limiter.register(peer.ip(), usage, task);
     }
     let finished = async { while tasks.join_next().await.is_some() {} };
     // Requests that outlast the grace period are aborted.
-    let _ = tokio::time::timeout(ENDING, finished).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, finished).await;
 }
 
-async fn answer(
+async fn serve_connection(
     endpoint: Endpoint,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     caller: Caller,
     router: Router,
-    (places, visit): (Arc<Places>, Arc<Visit>),
+    (limiter, usage): (Arc<ConnectionLimiter>, Arc<ConnectionUsage>),
     mut shutdown: Shutdown,
 ) {
     let router = TowerToHyperService::new(router);
     let peer = caller.address;
-    let last_from = clock::now() + endpoint.longest_connection;
+    let close_after = clock::now() + endpoint.max_connection_age;
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller.clone());
-        let under_way = request_body::Request::new(Arc::clone(&places), Arc::clone(&visit));
-        let answer = router.call(request.map(|body| under_way.body(body)));
+        let in_flight =
+            request_body::InFlightRequest::new(Arc::clone(&limiter), Arc::clone(&usage));
+        let response = router.call(request.map(|body| in_flight.limit_body(body)));
         async move {
-            let mut answer = answer.await;
-            drop(under_way);
-            if let Ok(answer) = &mut answer
-                && clock::now() >= last_from
+            let mut response = response.await;
+            drop(in_flight);
+            if let Ok(response) = &mut response
+                && clock::now() >= close_after
             {
                 let close = HeaderValue::from_static("close");
-                answer.headers_mut().insert(CONNECTION, close);
+                response.headers_mut().insert(CONNECTION, close);
             }
-            answer
+            response
         }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(endpoint.longest_pause)
-        .max_buf_size(LONGEST_HEAD)
+        .header_read_timeout(endpoint.idle_timeout)
+        .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let mut served = pin!(served);
-    let ended = tokio::select! {
-        ended = served.as_mut() => ended,
+    let result = tokio::select! {
+        result = served.as_mut() => result,
         () = shutdown.wait() => {
             served.as_mut().graceful_shutdown();
             served.await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(endpoint = endpoint.name, %peer, %error, "a connection failed");
     }
 }

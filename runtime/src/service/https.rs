@@ -13,9 +13,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::http;
-pub use super::http::{Caller, Endpoint, LONGEST_PAUSE};
+pub use super::http::{Caller, DEFAULT_IDLE_TIMEOUT, Endpoint};
 use crate::clock;
-use crate::log_limiter::Seldom;
+use crate::log_limiter::LogRateLimiter;
 use crate::shutdown::Shutdown;
 
 /// Maximum duration of a TLS handshake.
@@ -30,12 +30,18 @@ pub async fn serve(
     router: Router,
     shutdown: Shutdown,
 ) {
-    let refusals = Arc::new(Seldom::default());
+    let log_limiter = Arc::new(LogRateLimiter::default());
     http::serve(endpoint, listener, router, shutdown, move |stream, peer| {
         // Read the TLS configuration for each connection, because the credentials may have been
         // rotated.
         let acceptor = TlsAcceptor::from(tls.borrow().clone());
-        handshake(endpoint.name, acceptor, stream, peer, Arc::clone(&refusals))
+        handshake(
+            endpoint.name,
+            acceptor,
+            stream,
+            peer,
+            Arc::clone(&log_limiter),
+        )
     })
     .await;
 }
@@ -45,13 +51,13 @@ async fn handshake(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     peer: SocketAddr,
-    refusals: Arc<Seldom>,
+    log_limiter: Arc<LogRateLimiter>,
 ) -> Option<(TlsStream<TcpStream>, Caller)> {
     let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => {
             let chain = stream.get_ref().1.peer_certificates();
-            let own = chain.and_then(<[_]>::first);
-            let certificate = own.map(|own| Arc::new(own.clone().into_owned()));
+            let leaf = chain.and_then(<[_]>::first);
+            let certificate = leaf.map(|leaf| Arc::new(leaf.clone().into_owned()));
             return Some((
                 stream,
                 Caller {
@@ -63,7 +69,7 @@ async fn handshake(
         Ok(Err(error)) => error.to_string(),
         Err(_) => "TLS handshake timed out".to_owned(),
     };
-    if let Some(left_out) = refusals.admit(clock::now()) {
+    if let Some(left_out) = log_limiter.admit(clock::now()) {
         tracing::info!(endpoint, %peer, error, left_out, "refused a connection");
     }
     None

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::sync::mpsc;
 
 /// Maximum number of lines queued for sending to a peer.
-const QUEUE_LENGTH: usize = 2048;
+const SEND_QUEUE_CAPACITY: usize = 2048;
 
 /// The sending end of a stream's queue of encoded lines. Dropping it closes the stream.
 pub type Sender = mpsc::Sender<Arc<[u8]>>;
@@ -19,7 +19,7 @@ pub type Outgoing = mpsc::Receiver<Arc<[u8]>>;
 
 /// Creates the send queue of a stream.
 pub fn channel() -> (Sender, Outgoing) {
-    mpsc::channel(QUEUE_LENGTH)
+    mpsc::channel(SEND_QUEUE_CAPACITY)
 }
 
 /// Sends the `outgoing` lines and passes each received value to `handle`, until the sender is
@@ -46,13 +46,13 @@ pub async fn exchange<T: DeserializeOwned>(
         let mut reader = BufReader::new(reader);
         loop {
             let value = tokio::time::timeout(idle_timeout, read_line(&mut reader, max_bytes));
-            let silent = |_| {
+            let timed_out = |_| {
                 io::Error::new(
                     io::ErrorKind::TimedOut,
                     "timed out waiting for data from the peer",
                 )
             };
-            handle(value.await.map_err(silent)??)?;
+            handle(value.await.map_err(timed_out)??)?;
         }
     };
     tokio::select! {
@@ -82,14 +82,14 @@ mod tests {
 
     /// Returns the numbers that `input` contains, and the error that ends the stream.
     async fn receive(input: &str, close: bool) -> (Vec<u32>, String) {
-        let (ours, mut theirs) = tokio::io::duplex(64);
-        theirs.write_all(input.as_bytes()).await.expect("written");
+        let (local, mut remote) = tokio::io::duplex(64);
+        remote.write_all(input.as_bytes()).await.expect("written");
         if close {
-            theirs.shutdown().await.expect("closed");
+            remote.shutdown().await.expect("closed");
         }
         let (_sender, outgoing) = channel();
         let mut values = Vec::new();
-        let result = exchange(ours, outgoing, 8, Duration::from_millis(50), |value| {
+        let result = exchange(local, outgoing, 8, Duration::from_millis(50), |value| {
             values.push(value);
             Ok(())
         });
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_ends_when_its_peer_closes_it_is_silent_or_sends_too_much() {
+    async fn stream_fails_on_close_idle_timeout_or_oversized_line() {
         for (input, close, values, error) in [
             ("1\n2\n3", true, vec![1, 2], "the peer closed the stream"),
             (

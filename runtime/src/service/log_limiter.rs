@@ -4,30 +4,30 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Minimum interval between two log messages.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A rate limiter for one kind of log message, which counts the suppressed messages.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<Lines>);
+pub struct LogRateLimiter(Mutex<LimiterState>);
 
 #[derive(Debug, Default)]
-struct Lines {
-    last: Option<Instant>,
-    left_out: u64,
+struct LimiterState {
+    last_logged: Option<Instant>,
+    suppressed: u64,
 }
 
-impl Seldom {
+impl LogRateLimiter {
     /// Returns `None` if a message at `now` must be suppressed. Otherwise returns the number of
     /// messages suppressed since the last logged message.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut lines = crate::lock(&self.0);
-        let soon = |last: Instant| now.saturating_duration_since(last) < PAUSE;
-        if lines.last.is_some_and(soon) {
-            lines.left_out = lines.left_out.saturating_add(1);
+        let mut state = crate::lock(&self.0);
+        let is_too_soon = |last: Instant| now.saturating_duration_since(last) < MIN_LOG_INTERVAL;
+        if state.last_logged.is_some_and(is_too_soon) {
+            state.suppressed = state.suppressed.saturating_add(1);
             return None;
         }
-        lines.last = Some(now);
-        Some(std::mem::take(&mut lines.left_out))
+        state.last_logged = Some(now);
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 
@@ -36,12 +36,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_second_is_written_and_says_how_many_were_left_out() {
+    fn allows_one_message_per_second_and_counts_suppressed() {
         let start = crate::clock::now();
-        let lines = Seldom::default();
-        let ask = |milliseconds| lines.admit(start + Duration::from_millis(milliseconds));
-        let answers = [0, 1, 999, 1000, 1001, 5000, 9000].map(ask);
+        let limiter = LogRateLimiter::default();
+        let admit_at = |milliseconds| limiter.admit(start + Duration::from_millis(milliseconds));
+        let results = [0, 1, 999, 1000, 1001, 5000, 9000].map(admit_at);
         let expected = [Some(0), None, None, Some(2), None, Some(1), Some(0)];
-        assert_eq!(answers, expected);
+        assert_eq!(results, expected);
     }
 }

@@ -55,7 +55,7 @@ pub struct LogError(String);
 /// configured. Call this once, at the start of `main`.
 ///
 /// Fails if the filter is invalid or a subscriber is already installed.
-pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogError> {
+pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), LogError> {
     let filter = EnvFilter::try_new(&arguments.log).map_err(|error| {
         LogError(format!(
             "--log: `{}` is not a valid level or filter: {error}; use for example `info` or `info,keyserver=debug`",
@@ -72,7 +72,7 @@ pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogEr
     installed.map_err(|error| LogError(format!("logging is already initialized: {error}")))?;
     // A tracing error must not abort startup, which would leave a member without its firewall
     // rules.
-    if let Err(error) = traces::begin(program, arguments.collector()) {
+    if let Err(error) = traces::init(binary_name, arguments.collector()) {
         tracing::warn!(error, "cannot send traces");
     }
     Ok(())
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_filter_is_named_with_a_remedy() {
+    fn invalid_filter_error_suggests_a_fix() {
         let arguments = LogArguments {
             log: "keyserver=loud".to_owned(),
             log_format: LogFormat::Text,

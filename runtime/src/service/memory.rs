@@ -16,12 +16,12 @@ use std::alloc::{GlobalAlloc, Layout, System};
 /// static ALLOCATOR: runtime::memory::ZeroizingAllocator = runtime::memory::ZeroizingAllocator;
 /// ```
 #[derive(Clone, Copy, Debug)]
-pub struct Erasing;
+pub struct ZeroizingAllocator;
 
 // SAFETY: every method forwards the caller's arguments to the system allocator, which has the same
 // contract. The default `realloc` is built on `alloc` and `dealloc`, so it zeroes the old block
 // too.
-unsafe impl GlobalAlloc for Erasing {
+unsafe impl GlobalAlloc for ZeroizingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
@@ -54,36 +54,40 @@ mod tests {
 
     /// Fills a block with a pattern, frees it, and counts the pattern bytes left in its second
     /// half. The allocator reuses the first bytes for its own metadata.
-    fn left_behind(give_back: impl FnOnce(*mut u8, Layout)) -> usize {
+    fn residue_after_free(free: impl FnOnce(*mut u8, Layout)) -> usize {
         let layout = Layout::from_size_align(4096, 8).expect("a layout");
         // SAFETY: the layout has a non-zero size.
-        let memory = unsafe { Erasing.alloc(layout) };
+        let memory = unsafe { ZeroizingAllocator.alloc(layout) };
         assert!(!memory.is_null());
         // SAFETY: the block was just allocated with this size.
         unsafe { memory.write_bytes(0xa5, layout.size()) };
-        let mut octets = vec![0; 2048];
+        let mut bytes = vec![0; 2048];
         let file = std::fs::File::open("/proc/self/mem").expect("our memory");
-        let from = u64::try_from(memory as usize + 2048).expect("an address");
-        give_back(memory, layout);
+        let offset = u64::try_from(memory as usize + 2048).expect("an address");
+        free(memory, layout);
         // Read through `/proc/self/mem`, because dereferencing freed memory is undefined behaviour.
-        let read = std::os::unix::fs::FileExt::read_at(&file, &mut octets, from);
+        let read = std::os::unix::fs::FileExt::read_at(&file, &mut bytes, offset);
         // The read fails if the page was unmapped, which also means that no data remains.
         read.map_or(0, |read| {
-            octets[..read].iter().filter(|it| **it == 0xa5).count()
+            bytes[..read].iter().filter(|it| **it == 0xa5).count()
         })
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn nothing_is_left_of_what_was_given_back() {
+    fn freed_memory_is_zeroed() {
         // SAFETY: each block is freed once, with its original layout.
         assert_eq!(
-            left_behind(|memory, layout| unsafe { Erasing.dealloc(memory, layout) }),
+            residue_after_free(|memory, layout| unsafe {
+                ZeroizingAllocator.dealloc(memory, layout)
+            }),
             0
         );
         // As a control, check that the system allocator does leave the data behind.
         // SAFETY: the block is freed once with its original layout, and `ZeroizingAllocator`
         // allocates from `System`.
-        assert!(left_behind(|memory, layout| unsafe { System.dealloc(memory, layout) }) > 1000);
+        assert!(
+            residue_after_free(|memory, layout| unsafe { System.dealloc(memory, layout) }) > 1000
+        );
     }
 }

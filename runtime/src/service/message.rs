@@ -41,37 +41,37 @@ pub struct Message {
     /// The equivalent Kubernetes Event or condition, in Markdown.
     pub kubernetes: &'static str,
     #[doc(hidden)]
-    pub told: Told,
+    pub occurrences: EventCounter,
 }
 
 impl Message {
     /// Increments the event's counter. [`log_event!`](crate::log_event) calls this automatically.
     pub fn count(&self) {
-        self.told.0.fetch_add(1, Ordering::Relaxed);
+        self.occurrences.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// The number of times that an event has occurred since the process started.
 #[derive(Debug)]
-pub struct Told(AtomicU64);
+pub struct EventCounter(AtomicU64);
 
-impl Told {
+impl EventCounter {
     #[doc(hidden)]
-    pub const fn never() -> Self {
+    pub const fn zero() -> Self {
         Self(AtomicU64::new(0))
     }
 }
 
 /// A Prometheus collector that exports event counts as `events_total`, labelled by `code`.
 #[derive(Debug)]
-pub struct Counts(pub &'static [&'static Message]);
+pub struct EventCountCollector(pub &'static [&'static Message]);
 
-impl Collector for Counts {
+impl Collector for EventCountCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Events, by their code in the log";
         let mut metric = encoder.encode_descriptor("events", help, None, MetricType::Counter)?;
         for message in self.0 {
-            let count = ConstCounter::new(message.told.0.load(Ordering::Relaxed));
+            let count = ConstCounter::new(message.occurrences.0.load(Ordering::Relaxed));
             count.encode(metric.encode_family(&[("code", message.code)])?)?;
         }
         Ok(())
@@ -103,7 +103,7 @@ macro_rules! messages {
             #[doc = concat!("The event `", stringify!($name), "`.")]
             pub static $name: $crate::message::Message = $crate::message::Message {
                 $($field: $value,)*
-                told: $crate::message::Told::never(),
+                occurrences: $crate::message::EventCounter::zero(),
             };
         )*
 
@@ -115,7 +115,7 @@ macro_rules! messages {
 /// Logs an event with its code and increments its counter. Additional fields use the syntax of
 /// `tracing::info!`.
 #[macro_export]
-macro_rules! tell {
+macro_rules! log_event {
     ($message:expr $(, $($fields:tt)*)?) => {{
         let message: &$crate::message::Message = $message;
         message.count();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_a_line_with_its_code_and_is_counted_even_when_the_line_is_left_out() {
+    fn event_is_logged_with_code_and_counted_even_if_filtered() {
         let file = Arc::new(tempfile::tempfile().expect("a file"));
         let subscriber = tracing_subscriber::fmt()
             .with_writer(Arc::clone(&file))
@@ -185,22 +185,22 @@ mod tests {
             .with_max_level(tracing::Level::INFO)
             .finish();
         tracing::subscriber::with_default(subscriber, || {
-            crate::tell!(&OPENED, side = "front", steps = 3);
-            crate::tell!(&CLOSED);
-            crate::tell!(&CLOSED);
+            crate::log_event!(&OPENED, side = "front", steps = 3);
+            crate::log_event!(&CLOSED);
+            crate::log_event!(&CLOSED);
         });
         let (mut lines, mut file) = (String::new(), &*file);
         file.rewind().expect("the beginning");
         file.read_to_string(&mut lines).expect("lines");
         assert_eq!(lines.lines().count(), 1, "{lines}");
-        let words = "the door was opened code=\"opened\" side=\"front\" steps=3\n";
+        let expected = "the door was opened code=\"opened\" side=\"front\" steps=3\n";
         assert!(
-            lines.contains(" WARN ") && lines.ends_with(words),
+            lines.contains(" WARN ") && lines.ends_with(expected),
             "{lines}"
         );
 
         let mut registry = Registry::with_prefix("house");
-        registry.register_collector(Box::new(Counts(ALL)));
+        registry.register_collector(Box::new(EventCountCollector(ALL)));
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
         for (code, count) in [("opened", 1), ("closed", 2), ("burnt", 0)] {

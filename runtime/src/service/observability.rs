@@ -21,11 +21,11 @@ use crate::shutdown::Shutdown;
 
 /// Connection limits of the metrics endpoint, which is unauthenticated and always responds
 /// immediately.
-const BOUNDS: http::Endpoint = http::Endpoint {
+const METRICS_ENDPOINT: http::Endpoint = http::Endpoint {
     name: "metrics",
-    most_connections: 64,
-    longest_pause: http::LONGEST_PAUSE,
-    longest_connection: Duration::from_secs(60),
+    max_connections: 64,
+    idle_timeout: http::DEFAULT_IDLE_TIMEOUT,
+    max_connection_age: Duration::from_secs(60),
 };
 
 /// Routes `/livez`, `/readyz` and `/metrics`.
@@ -33,14 +33,14 @@ pub fn router(health: Health, registry: Arc<Registry>) -> Router {
     Router::new()
         .route(
             "/livez",
-            get(|State(state): State<Endpoint>| async move { probe(state.health.live()) }),
+            get(|State(state): State<HandlerState>| async move { probe_response(state.health.live()) }),
         )
         .route(
             "/readyz",
-            get(|State(state): State<Endpoint>| async move { probe(state.health.ready()) }),
+            get(|State(state): State<HandlerState>| async move { probe_response(state.health.ready()) }),
         )
         .route("/metrics", get(metrics))
-        .with_state(Endpoint { health, registry })
+        .with_state(HandlerState { health, registry })
 }
 
 /// Serves [`router`] on `listener` until shutdown.
@@ -51,29 +51,33 @@ pub async fn serve(
     shutdown: Shutdown,
 ) {
     let router = router(health, registry);
-    http::serve(BOUNDS, listener, router, shutdown, |stream, peer| {
-        std::future::ready(Some((stream, http::Caller::unproven(peer))))
-    })
+    http::serve(
+        METRICS_ENDPOINT,
+        listener,
+        router,
+        shutdown,
+        |stream, peer| std::future::ready(Some((stream, http::Caller::unauthenticated(peer)))),
+    )
     .await;
 }
 
 #[derive(Clone)]
-struct Endpoint {
+struct HandlerState {
     health: Health,
     registry: Arc<Registry>,
 }
 
-fn probe(state: Result<(), String>) -> Response {
+fn probe_response(state: Result<(), String>) -> Response {
     match state {
         Ok(()) => (StatusCode::OK, "ok\n").into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
-async fn metrics(State(state): State<Endpoint>, headers: HeaderMap) -> Response {
+async fn metrics(State(state): State<HandlerState>, headers: HeaderMap) -> Response {
     let accept = headers.get_all(header::ACCEPT).into_iter();
-    let format = Format::accepted(accept.filter_map(|value| value.to_str().ok()));
-    match format.write(&state.registry) {
+    let format = Format::negotiate(accept.filter_map(|value| value.to_str().ok()));
+    match format.encode(&state.registry) {
         Ok(text) => ([(header::CONTENT_TYPE, format.content_type())], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }

@@ -48,7 +48,7 @@ impl Shutdown {
     }
 
     /// Returns whether shutdown has been requested.
-    pub fn requested(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         *self.receiver.borrow()
     }
 
@@ -75,10 +75,10 @@ mod tests {
     async fn every_clone_sees_the_trigger() {
         let (trigger, mut first) = Shutdown::manual();
         let mut second = first.clone();
-        assert!(!first.requested());
+        assert!(!first.is_requested());
         trigger.fire();
         first.wait().await;
         second.wait().await;
-        assert!(second.requested());
+        assert!(second.is_requested());
     }
 }

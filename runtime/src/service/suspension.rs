@@ -19,7 +19,7 @@ fn since_boot() -> Duration {
 
 /// A simultaneous reading of the monotonic, wall and boot clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Clocks {
+pub struct ClockSnapshot {
     pub monotonic: Instant,
     /// Wall-clock time, as returned by [`since_epoch`].
     pub wall: Duration,
@@ -27,7 +27,7 @@ pub struct Clocks {
     pub boot: Duration,
 }
 
-impl Clocks {
+impl ClockSnapshot {
     pub fn read() -> Self {
         Self {
             monotonic: now(),
@@ -41,11 +41,11 @@ impl Clocks {
     ///
     /// The boot clock reveals system sleep. The wall clock reveals a saved or migrated VM once the
     /// clock is stepped forward. A manual forward step looks the same.
-    pub fn stood_since(&self, earlier: &Self) -> Duration {
-        let counted = self.monotonic.saturating_duration_since(earlier.monotonic);
+    pub fn suspended_since(&self, earlier: &Self) -> Duration {
+        let monotonic_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);
         let boot = self.boot.saturating_sub(earlier.boot);
-        wall.max(boot).saturating_sub(counted)
+        wall.max(boot).saturating_sub(monotonic_elapsed)
     }
 }
 
@@ -62,23 +62,23 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_stood_still_shows_it_by_any_clock_that_went_on() {
+    fn detects_suspension_from_wall_or_boot_clock() {
         let second = Duration::from_secs(1);
-        let earlier = Clocks {
+        let earlier = ClockSnapshot {
             monotonic: now(),
             wall: 1_000 * second,
             boot: 50 * second,
         };
-        let later = |wall: u32, boot: u32| Clocks {
+        let later = |wall: u32, boot: u32| ClockSnapshot {
             monotonic: earlier.monotonic + 2 * second,
             wall: wall * second,
             boot: boot * second,
         };
-        assert_eq!(later(1_002, 52).stood_since(&earlier), Duration::ZERO);
-        assert_eq!(later(1_017, 52).stood_since(&earlier), 15 * second);
-        assert_eq!(later(1_002, 67).stood_since(&earlier), 15 * second);
-        assert_eq!(later(1_017, 67).stood_since(&earlier), 15 * second);
+        assert_eq!(later(1_002, 52).suspended_since(&earlier), Duration::ZERO);
+        assert_eq!(later(1_017, 52).suspended_since(&earlier), 15 * second);
+        assert_eq!(later(1_002, 67).suspended_since(&earlier), 15 * second);
+        assert_eq!(later(1_017, 67).suspended_since(&earlier), 15 * second);
         // A wall clock that was stepped back does not indicate a suspension.
-        assert_eq!(later(400, 52).stood_since(&earlier), Duration::ZERO);
+        assert_eq!(later(400, 52).suspended_since(&earlier), Duration::ZERO);
     }
 }

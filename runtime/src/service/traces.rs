@@ -21,25 +21,25 @@ use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 use crate::clock;
-use collector::Collector;
+use collector::CollectorClient;
 
 /// Timeout for flushing the remaining spans at process exit.
-const ENDING: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process-wide tracing state; unset if tracing is disabled.
-static PROCESS: OnceLock<Traces> = OnceLock::new();
+static GLOBAL_TRACES: OnceLock<Traces> = OnceLock::new();
 
 /// Records a span for an operation that began at `started` and has just finished. `describe` adds
 /// attributes, and is not called if tracing is disabled.
-pub fn record(name: &'static str, begun: Instant, describe: impl FnOnce(&Span<'_>)) {
-    if let Some(traces) = PROCESS.get() {
-        traces.record(name, begun, describe);
+pub fn record(name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
+    if let Some(traces) = GLOBAL_TRACES.get() {
+        traces.record(name, started, describe);
     }
 }
 
 /// Flushes the remaining spans, waiting at most one second. Call this at the end of `main`.
 pub fn finish() {
-    if let Some(traces) = PROCESS.get() {
+    if let Some(traces) = GLOBAL_TRACES.get() {
         traces.finish();
     }
 }
@@ -47,16 +47,16 @@ pub fn finish() {
 /// Enables [`record`] for `binary_name`. Spans go to `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` if it is
 /// set, and otherwise to `endpoint`. The error explains why tracing stays disabled and how to fix
 /// it.
-pub(crate) fn begin(program: &'static str, endpoint: Option<&str>) -> Result<(), String> {
+pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<(), String> {
     // The traces-specific variable is a complete URL, so no path is appended (OpenTelemetry,
     // "Endpoint URLs for OTLP/HTTP").
-    let whole = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
-    let address = whole
+    let traces_url = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
+    let address = traces_url
         .filter(|address| !address.is_empty())
         .or_else(|| endpoint.map(|base| format!("{}/v1/traces", base.trim_end_matches('/'))));
     if let Some(address) = address {
         // As with logging, only the first initialization in a process takes effect.
-        let _ = PROCESS.set(Traces::new(program, &address)?);
+        let _ = GLOBAL_TRACES.set(Traces::new(binary_name, &address)?);
     }
     Ok(())
 }
@@ -74,13 +74,13 @@ impl<'a> Span<'a> {
     fn new(
         tracer: &'a SdkTracer,
         name: &'static str,
-        begun: Instant,
+        started: Instant,
         now: (Instant, SystemTime),
         parent: &Context,
     ) -> Self {
         let span = tracer
             .span_builder(name)
-            .with_start_time(time_of(begun, now))
+            .with_start_time(to_system_time(started, now))
             .start_with_context(tracer, parent);
         Self {
             tracer,
@@ -101,39 +101,39 @@ impl<'a> Span<'a> {
     }
 
     /// Records a child span for one phase of the operation.
-    pub fn part(&self, name: &'static str, from: Instant, to: Instant) {
-        let part = Span::new(self.tracer, name, from, self.now, &self.context);
-        part.end(to);
+    pub fn record_child(&self, name: &'static str, from: Instant, to: Instant) {
+        let child = Span::new(self.tracer, name, from, self.now, &self.context);
+        child.end(to);
     }
 
     fn end(&self, at: Instant) {
         self.context
             .span()
-            .end_with_timestamp(time_of(at, self.now));
+            .end_with_timestamp(to_system_time(at, self.now));
     }
 }
 
 /// Converts a past monotonic instant to wall-clock time.
-fn time_of(instant: Instant, (now, time): (Instant, SystemTime)) -> SystemTime {
+fn to_system_time(instant: Instant, (now, time): (Instant, SystemTime)) -> SystemTime {
     let ago = now.saturating_duration_since(instant);
     time.checked_sub(ago).unwrap_or(UNIX_EPOCH)
 }
 
 /// The lazily started span exporter of a process.
 struct Traces {
-    sender: LazyLock<Sender, Box<dyn FnOnce() -> Sender + Send>>,
+    pipeline: LazyLock<ExportPipeline, Box<dyn FnOnce() -> ExportPipeline + Send>>,
 }
 
 /// The tracer and batch exporter, started by the first span. Spans are dropped when the export
 /// queue is full.
-struct Sender {
+struct ExportPipeline {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
 }
 
 impl Traces {
     /// Configures span export to the collector at `address`, without connecting yet.
-    fn new(program: &'static str, address: &str) -> Result<Self, String> {
+    fn new(binary_name: &'static str, address: &str) -> Result<Self, String> {
         let uri = address.parse::<Uri>().ok();
         if !matches!(
             uri.as_ref().and_then(Uri::scheme_str),
@@ -145,47 +145,47 @@ impl Traces {
         }
         let exporter = SpanExporter::builder()
             .with_http()
-            .with_http_client(Collector::default())
+            .with_http_client(CollectorClient::default())
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(address)
             .build()
             .map_err(|error| error.to_string())?;
         let start = move || {
             let provider = SdkTracerProvider::builder()
-                .with_resource(resource(program))
+                .with_resource(resource(binary_name))
                 .with_batch_exporter(exporter)
                 .build();
-            Sender {
+            ExportPipeline {
                 tracer: provider.tracer("getvpn"),
                 provider,
             }
         };
         Ok(Self {
-            sender: LazyLock::new(Box::new(start)),
+            pipeline: LazyLock::new(Box::new(start)),
         })
     }
 
-    fn record(&self, name: &'static str, begun: Instant, describe: impl FnOnce(&Span<'_>)) {
+    fn record(&self, name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
         let now = (clock::now(), UNIX_EPOCH + clock::since_epoch());
-        let span = Span::new(&self.sender.tracer, name, begun, now, &Context::new());
+        let span = Span::new(&self.pipeline.tracer, name, started, now, &Context::new());
         describe(&span);
         span.end(now.0);
     }
 
     fn finish(&self) {
-        if let Some(sender) = LazyLock::get(&self.sender) {
+        if let Some(pipeline) = LazyLock::get(&self.pipeline) {
             // Spans that are not exported in time are dropped. The HTTP client logs export
             // failures.
-            let _ = sender.provider.shutdown_with_timeout(ENDING);
+            let _ = pipeline.provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
 /// Builds the OpenTelemetry resource from the binary's name and version. Environment variables
 /// override both.
-fn resource(program: &'static str) -> Resource {
+fn resource(binary_name: &'static str) -> Resource {
     let resource = Resource::builder_empty()
-        .with_service_name(format!("getvpn-{program}"))
+        .with_service_name(format!("getvpn-{binary_name}"))
         .with_attribute(KeyValue::new("service.version", crate::version::number()))
         .with_detector(Box::new(EnvResourceDetector::new()));
     match std::env::var("OTEL_SERVICE_NAME") {

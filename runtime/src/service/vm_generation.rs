@@ -9,7 +9,7 @@ use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use nix::errno::Errno;
 
 /// The netlink group to which the kernel sends uevents.
-const KERNEL_EVENTS: u32 = 1;
+const KERNEL_UEVENT_GROUP: u32 = 1;
 
 /// The uevent variable that signals a new VM generation ID.
 const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
@@ -21,7 +21,7 @@ impl VmGeneration {
     /// Subscribes to kernel uevents, or logs a warning if that fails. Must be called inside a tokio
     /// runtime.
     pub fn watch() -> Self {
-        Self(subscribe().inspect_err(warn).ok())
+        Self(subscribe().inspect_err(warn_unavailable).ok())
     }
 
     /// Completes when the machine has a new generation ID. Cancel-safe.
@@ -39,7 +39,7 @@ impl VmGeneration {
                 // The receive buffer overflowed and some uevents were lost. Keep listening.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => {
-                    warn(&error);
+                    warn_unavailable(&error);
                     self.0 = None;
                 }
             }
@@ -50,11 +50,11 @@ impl VmGeneration {
 
 fn subscribe() -> io::Result<TokioSocket> {
     let mut socket = TokioSocket::new(NETLINK_KOBJECT_UEVENT)?;
-    let events = SocketAddr::new(0, KERNEL_EVENTS);
+    let events = SocketAddr::new(0, KERNEL_UEVENT_GROUP);
     socket.socket_mut().bind(&events)?;
     Ok(socket)
 }
 
-fn warn(error: &io::Error) {
+fn warn_unavailable(error: &io::Error) {
     tracing::warn!(%error, "cannot receive kernel uevents; snapshots and clones of this machine are detected late");
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 use crate::{Error, kill_tree};
 
 /// Interval at which a cancellable command is polled.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of output lines included in an error.
-const LINES: usize = 20;
+const ERROR_TAIL_LINES: usize = 20;
 
 /// Builds a command that runs `program` in a network namespace. `ip netns exec` execs the program,
 /// so the child's PID is the program's PID.
-pub fn inside(namespace: &str, program: impl AsRef<OsStr>) -> Command {
+pub fn netns_command(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
     // `nft` is in an sbin directory, which non-root users usually lack in their PATH.
@@ -37,19 +37,19 @@ pub fn run(command: &mut Command) -> Result<String, Error> {
 /// Runs a command with `input` on stdin and returns its stdout.
 pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, Error> {
     let input = input.to_owned();
-    finish(command, input, |child| child.wait().map(Ok))
+    run_and_capture(command, input, |child| child.wait().map(Ok))
 }
 
 /// Runs a command until it exits or `stop` returns a reason, in which case its whole process tree
 /// is killed.
 ///
 /// The command gets its own process group, so Ctrl-C on the terminal reaches only the caller.
-pub fn run_while(
+pub fn run_cancellable(
     command: &mut Command,
     mut stop: impl FnMut() -> Option<String>,
 ) -> Result<String, Error> {
     command.process_group(0);
-    finish(command, String::new(), |child| {
+    run_and_capture(command, String::new(), |child| {
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Ok(status));
@@ -59,19 +59,19 @@ pub fn run_while(
                 child.wait()?;
                 return Ok(Err(reason));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     })
 }
 
 /// Runs a command and captures its output. `wait` returns the exit status, or the reason why the
 /// command was stopped.
-fn finish(
+fn run_and_capture(
     command: &mut Command,
     input: String,
     wait: impl FnOnce(&mut Child) -> std::io::Result<Result<ExitStatus, String>>,
 ) -> Result<String, Error> {
-    let name = shown(command);
+    let name = format_command(command);
     let cannot_start = |source| Error::Start {
         command: name.clone(),
         source,
@@ -90,11 +90,11 @@ fn finish(
         pipe.map(|mut pipe| pipe.write_all(input.as_bytes()))
     });
     let [output, errors] = [
-        child.stdout.take().map(read_all),
-        child.stderr.take().map(read_all),
+        child.stdout.take().map(spawn_reader),
+        child.stderr.take().map(spawn_reader),
     ];
-    let ended = wait(&mut child).map_err(cannot_start)?;
-    let status = ended.map_err(|reason| Error::Stopped {
+    let outcome = wait(&mut child).map_err(cannot_start)?;
+    let status = outcome.map_err(|reason| Error::Stopped {
         command: name.clone(),
         reason,
     })?;
@@ -105,29 +105,29 @@ fn finish(
     if status.success() {
         return Ok(output);
     }
-    let said = if errors.trim().is_empty() {
+    let diagnostics = if errors.trim().is_empty() {
         output
     } else {
         errors
     };
     Err(Error::Failed {
         command: name,
-        message: format!("{status}: {}", tail(&said, LINES)),
+        message: format!("{status}: {}", tail(&diagnostics, ERROR_TAIL_LINES)),
     })
 }
 
-fn read_all(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
+fn spawn_reader(mut reader: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
-        let mut octets = Vec::new();
+        let mut bytes = Vec::new();
         // Keep the partial output if the read fails.
-        let _ = from.read_to_end(&mut octets);
-        String::from_utf8_lossy(&octets).into_owned()
+        let _ = reader.read_to_end(&mut bytes);
+        String::from_utf8_lossy(&bytes).into_owned()
     })
 }
 
 /// Looks up an executable in `PATH`, then in the standard system directories.
-pub fn find(program: &str) -> Option<PathBuf> {
-    const SYSTEM: [&str; 6] = [
+pub fn find_executable(program: &str) -> Option<PathBuf> {
+    const SYSTEM_DIRECTORIES: [&str; 6] = [
         "/usr/local/go/bin",
         "/usr/local/sbin",
         "/usr/sbin",
@@ -137,7 +137,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
     ];
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
-        .chain(SYSTEM.map(PathBuf::from))
+        .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
         .map(|directory| directory.join(program))
         .find(|file| file.is_file())
 }
@@ -151,12 +151,12 @@ pub fn tail(text: &str, lines: usize) -> String {
 }
 
 /// Returns the last lines of a file, or an empty string if the file cannot be read.
-pub fn tail_of(file: &Path, lines: usize) -> String {
+pub fn tail_file(file: &Path, lines: usize) -> String {
     tail(&std::fs::read_to_string(file).unwrap_or_default(), lines)
 }
 
 /// Formats a command as a space-separated command line.
-pub fn shown(command: &Command) -> String {
+pub fn format_command(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let words: Vec<_> = words.map(OsStr::to_string_lossy).collect();
     words.join(" ")
@@ -175,23 +175,23 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_says_is_answered_and_its_failure_is_told() {
+    fn returns_stdout_and_reports_stderr_on_failure() {
         assert_eq!(run(&mut shell("echo done")).expect("a shell"), "done\n");
-        let answer = run_with_input(&mut shell("tr a b"), "aha").expect("tr should succeed");
-        assert_eq!(answer, "bhb");
+        let output = run_with_input(&mut shell("tr a b"), "aha").expect("tr should succeed");
+        assert_eq!(output, "bhb");
         let error = run(&mut shell("echo why >&2; exit 3")).expect_err("3");
         assert!(error.to_string().contains("why"), "{error}");
     }
 
     #[test]
-    fn a_program_that_is_stopped_ends_with_all_that_it_started() {
-        let begun = Instant::now();
+    fn cancellation_kills_whole_process_tree() {
+        let start = Instant::now();
         // The background `sleep` inherits the output pipes, so the reader threads finish only if it
         // is killed too.
-        let late = || (begun.elapsed() > Duration::from_millis(50)).then(|| "late".to_owned());
-        let error = run_while(&mut shell("sleep 600 & wait"), late)
+        let late = || (start.elapsed() > Duration::from_millis(50)).then(|| "late".to_owned());
+        let error = run_cancellable(&mut shell("sleep 600 & wait"), late)
             .expect_err("the command should be cancelled");
         assert!(error.to_string().contains("late"), "{error}");
-        assert!(begun.elapsed() < Duration::from_secs(60));
+        assert!(start.elapsed() < Duration::from_secs(60));
     }
 }

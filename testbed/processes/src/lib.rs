@@ -12,7 +12,10 @@ mod stat;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use command::{find, inside, run, run_while, run_with_input, shown, tail, tail_of};
+pub use command::{
+    find_executable, format_command, netns_command, run, run_cancellable, run_with_input, tail,
+    tail_file,
+};
 pub use kill::kill_tree;
 pub use memory::copies_in_memory;
 pub use process::{Daemon, ProcessRecord, kill_all, spawn};
@@ -36,7 +39,7 @@ pub enum Error {
     #[error("`{command}` was stopped: {reason}")]
     Stopped { command: String, reason: String },
     #[error("process {pid} is still running after {} s", after.as_secs())]
-    Remains { pid: i32, after: Duration },
+    StillRunning { pid: i32, after: Duration },
     #[error("cannot send {signal} to process {pid}: {source}")]
     Signal {
         signal: &'static str,

@@ -17,12 +17,12 @@ pub fn copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
         rest.starts_with("rw").then_some((from, length))
     });
     let count = |(from, length)| {
-        let mut all = vec![0; length];
+        let mut buffer = vec![0; length];
         // A mapping may be gone by now, or not be readable.
-        let read = memory.read_at(&mut all, from).unwrap_or(0);
-        let places = all[..read].iter().enumerate();
-        let found = places.filter(|(place, byte)| {
-            Some(*byte) == bytes.first() && all[*place..].starts_with(bytes)
+        let read = memory.read_at(&mut buffer, from).unwrap_or(0);
+        let offsets = buffer[..read].iter().enumerate();
+        let found = offsets.filter(|(offset, byte)| {
+            Some(*byte) == bytes.first() && buffer[*offset..].starts_with(bytes)
         });
         found.count()
     };

@@ -17,33 +17,33 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::command::{shown, tail_of};
+use crate::command::{format_command, tail_file};
 use crate::stat::Stat;
 
 /// Interval for polling whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Time that a [`Daemon`] has to exit after SIGTERM before it is killed.
-const GOODBYE: Duration = Duration::from_secs(4);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of log lines that [`Daemon::log_tail`] returns.
-const LINES: usize = 20;
+const LOG_TAIL_LINES: usize = 20;
 
 /// Starts a command in the background and appends its stdout and stderr to `log`.
 pub fn spawn(command: &mut Command, log: &Path) -> Result<Child, Error> {
-    let unusable = |source| Error::Log {
+    let log_error = |source| Error::Log {
         path: log.to_owned(),
         source,
     };
     let mut options = OpenOptions::new();
     options.create(true).append(true).mode(0o600);
-    let output = options.open(log).map_err(unusable)?;
-    let errors = output.try_clone().map_err(unusable)?;
+    let output = options.open(log).map_err(log_error)?;
+    let errors = output.try_clone().map_err(log_error)?;
     command
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)
         .spawn()
         .map_err(|source| Error::Start {
-            command: shown(command),
+            command: format_command(command),
             source,
         })
 }
@@ -72,11 +72,11 @@ impl ProcessRecord {
             };
         }
         let pid = i32::try_from(spawn(&mut detached, log)?.id()).unwrap_or(i32::MAX);
-        Ok(Self::of(pid).unwrap_or(Self { pid, start_time: 0 }))
+        Ok(Self::from_pid(pid).unwrap_or(Self { pid, start_time: 0 }))
     }
 
     /// Returns the record of the process that currently has this PID.
-    pub fn of(pid: i32) -> Option<Self> {
+    pub fn from_pid(pid: i32) -> Option<Self> {
         let start_time = Stat::read(pid.cast_unsigned())?.start_time;
         Some(Self { pid, start_time })
     }
@@ -104,13 +104,13 @@ impl ProcessRecord {
     }
 
     /// Waits up to `timeout` for the process to exit.
-    pub fn wait_gone(&self, limit: Duration) -> Result<(), Error> {
+    pub fn wait_for_exit(&self, timeout: Duration) -> Result<(), Error> {
         let start = Instant::now();
         while self.is_alive() {
-            if start.elapsed() > limit {
-                return Err(Error::Remains {
+            if start.elapsed() > timeout {
+                return Err(Error::StillRunning {
                     pid: self.pid,
-                    after: limit,
+                    after: timeout,
                 });
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -120,17 +120,17 @@ impl ProcessRecord {
 }
 
 /// Kills the given processes and waits for them to exit.
-pub fn kill_all(pids: &[i32], limit: Duration) -> Result<(), Error> {
+pub fn kill_all(pids: &[i32], timeout: Duration) -> Result<(), Error> {
     let records: Vec<ProcessRecord> = pids
         .iter()
-        .filter_map(|pid| ProcessRecord::of(*pid))
+        .filter_map(|pid| ProcessRecord::from_pid(*pid))
         .collect();
     for record in &records {
         record.signal(Signal::SIGKILL)?;
     }
     records
         .iter()
-        .try_for_each(|record| record.wait_gone(limit))
+        .try_for_each(|record| record.wait_for_exit(timeout))
 }
 
 /// A background process that is terminated on drop.
@@ -157,27 +157,27 @@ impl Daemon {
     }
 
     /// Returns the last lines of the process's log.
-    pub fn said(&self) -> String {
-        tail_of(&self.log, LINES)
+    pub fn log_tail(&self) -> String {
+        tail_file(&self.log, LOG_TAIL_LINES)
     }
 
     /// Returns whether the process has exited.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 }
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        if self.has_ended() {
+        if self.has_exited() {
             return;
         }
         let _ = kill(
             Pid::from_raw(self.child.id().cast_signed()),
             Signal::SIGTERM,
         );
-        let deadline = Instant::now() + GOODBYE;
-        while !self.has_ended() && Instant::now() < deadline {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        while !self.has_exited() && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }
         let _ = self.child.kill();
@@ -190,20 +190,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_id_that_now_belongs_to_another_process_is_not_signalled() {
+    fn does_not_signal_reused_pid() {
         let mut child = Command::new("sleep").arg("60").spawn().expect("sleep");
-        let right =
-            ProcessRecord::of(child.id().cast_signed()).expect("the child should be running");
-        let wrong = ProcessRecord {
-            start_time: right.start_time + 1,
-            ..right
+        let current =
+            ProcessRecord::from_pid(child.id().cast_signed()).expect("the child should be running");
+        let stale = ProcessRecord {
+            start_time: current.start_time + 1,
+            ..current
         };
-        assert!(!wrong.is_alive());
-        wrong.signal(Signal::SIGKILL).expect("nothing to do");
-        assert!(right.is_alive());
-        right.signal(Signal::SIGKILL).expect("killed");
-        let limit = Duration::from_secs(60);
-        right.wait_gone(limit).expect("the child should exit");
+        assert!(!stale.is_alive());
+        stale.signal(Signal::SIGKILL).expect("nothing to do");
+        assert!(current.is_alive());
+        current.signal(Signal::SIGKILL).expect("killed");
+        let timeout = Duration::from_secs(60);
+        current
+            .wait_for_exit(timeout)
+            .expect("the child should exit");
         let _ = child.wait();
     }
 }

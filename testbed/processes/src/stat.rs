@@ -12,7 +12,7 @@ pub struct Stat {
     pub state: char,
     pub parent: u32,
     /// User and system CPU time, including that of exited children.
-    pub processor: Duration,
+    pub cpu_time: Duration,
     pub threads: u32,
     /// Start time in clock ticks since boot.
     pub start_time: u64,
@@ -42,7 +42,7 @@ impl Stat {
             id: id.parse().ok()?,
             state: field(3)?.chars().next()?,
             parent: field(4)?.parse().ok()?,
-            processor: Duration::from_millis(times.sum::<Option<u64>>()? * TICK_MILLISECONDS),
+            cpu_time: Duration::from_millis(times.sum::<Option<u64>>()? * TICK_MILLISECONDS),
             threads: field(20)?.parse().ok()?,
             start_time: field(22)?.parse().ok()?,
         })
@@ -72,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_time_is_found_behind_a_program_name_with_parentheses() {
+    fn parses_command_name_with_parentheses() {
         let line = "7 (a ) b) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 9 9 9";
         let stat = Stat::parse(line).expect("well-formed");
         assert_eq!((stat.parent, stat.start_time), (1, 4242));
         assert!(!stat.is_dead());
-        let ended = |threads| Stat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
-        assert!(ended(" 0 1 0 ").expect("well-formed").is_dead());
-        assert!(!ended(" 0 5 0 ").expect("well-formed").is_dead());
+        let zombie = |threads| Stat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
+        assert!(zombie(" 0 1 0 ").expect("well-formed").is_dead());
+        assert!(!zombie(" 0 5 0 ").expect("well-formed").is_dead());
     }
 }

@@ -12,28 +12,28 @@ use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
 use super::state::{Lab, Node};
-use super::wait::{self, Look};
+use super::wait::{self, PollOutcome};
 
 /// Default timeout of an admin request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time that a request waits for a primary to be elected.
-const ELECTION_LIMIT: Duration = Duration::from_secs(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of a status request.
-const STATUS_LIMIT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the paths of the administrator's TLS credentials.
 pub fn credentials(lab: &LabName) -> TlsFiles {
-    files(lab, "admin")
+    tls_files(lab, "admin")
 }
 
 /// Returns the paths of the read-only client's TLS credentials.
 pub fn reader_credentials(lab: &LabName) -> TlsFiles {
-    files(lab, "reader")
+    tls_files(lab, "reader")
 }
 
-fn files(lab: &LabName, name: &str) -> TlsFiles {
+fn tls_files(lab: &LabName, name: &str) -> TlsFiles {
     let directory = lab.directory().join("admin");
     TlsFiles {
         certificate: directory.join(format!("{name}.pem")),
@@ -44,7 +44,7 @@ fn files(lab: &LabName, name: &str) -> TlsFiles {
 
 /// Blocking admin API client for a lab's key servers.
 pub struct Admin {
-    core: String,
+    core_namespace: String,
     tls: Arc<rustls::ClientConfig>,
 }
 
@@ -56,7 +56,7 @@ impl Admin {
             message: error.to_string(),
         })?;
         Ok(Self {
-            core: lab.core_namespace(),
+            core_namespace: lab.core_namespace(),
             tls: Arc::new(tls),
         })
     }
@@ -67,22 +67,22 @@ impl Admin {
     pub fn call<T: Send>(
         &self,
         key_servers: &[&Node],
-        limit: Duration,
+        timeout: Duration,
         request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
     ) -> Result<T, LabError> {
         let names = key_servers.iter().map(|node| node.name.as_str());
-        self.attempt(key_servers, limit, request)?
+        self.try_call(key_servers, timeout, request)?
             .map_err(|error| LabError::Admin {
                 node: Vec::from_iter(names).join(", "),
-                message: runtime::causes(&error),
+                message: runtime::error_chain(&error),
             })
     }
 
     /// Like [`Admin::call`], but returns the client's error unconverted in the inner result.
-    pub fn attempt<T: Send>(
+    pub fn try_call<T: Send>(
         &self,
         key_servers: &[&Node],
-        limit: Duration,
+        timeout: Duration,
         request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
     ) -> Result<Result<T, ClientError>, LabError> {
         let addresses: Vec<String> = key_servers
@@ -90,8 +90,8 @@ impl Admin {
             .filter_map(|node| node.admin)
             .map(|address| address.to_string())
             .collect();
-        let client = Client::new(addresses, Arc::clone(&self.tls)).with_timeout(limit);
-        namespace::inside(&self.core, || {
+        let client = Client::new(addresses, Arc::clone(&self.tls)).with_timeout(timeout);
+        namespace::run_in(&self.core_namespace, || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -103,7 +103,7 @@ impl Admin {
     /// Queries one key server for its status. Fails with [`LabError::Admin`] if the server does not
     /// respond.
     pub fn status(&self, key_server: &Node) -> Result<ServerStatus, LabError> {
-        self.call(&[key_server], STATUS_LIMIT, async |client| {
+        self.call(&[key_server], STATUS_TIMEOUT, async |client| {
             client.status().await
         })
     }
@@ -131,15 +131,17 @@ impl Admin {
                 "no key server of group `{group}` is running: start them with `lab heal`"
             )));
         }
-        wait::until("a primary key server", ELECTION_LIMIT, || {
-            match self.attempt(&running, REQUEST_LIMIT, async |client| {
+        wait::until("a primary key server", ELECTION_TIMEOUT, || {
+            match self.try_call(&running, REQUEST_TIMEOUT, async |client| {
                 request(client).await
             })? {
-                Ok(answer) => Ok(Look::Done(answer)),
-                Err(error) if did_nothing(&error) => Ok(Look::NotYet(runtime::causes(&error))),
+                Ok(response) => Ok(PollOutcome::Done(response)),
+                Err(error) if is_retryable(&error) => {
+                    Ok(PollOutcome::Pending(runtime::error_chain(&error)))
+                }
                 Err(error) => Err(LabError::Admin {
                     node: names.join(", "),
-                    message: runtime::causes(&error),
+                    message: runtime::error_chain(&error),
                 }),
             }
         })
@@ -147,7 +149,7 @@ impl Admin {
 }
 
 /// Returns whether the request certainly had no effect and can be retried.
-fn did_nothing(error: &ClientError) -> bool {
+fn is_retryable(error: &ClientError) -> bool {
     match error {
         ClientError::Connect { .. } | ClientError::Tls { .. } => true,
         ClientError::Refused { body, .. } => {

@@ -18,14 +18,14 @@ use super::node_control;
 use super::plan::{MemberPlan, Plan};
 use super::preflight;
 use super::progress::Progress;
-use super::provision::{Provisioner, yaml};
+use super::provision::{Provisioner, to_yaml};
 use super::resources::Resources;
 use super::state::{Lab, Node, write_private};
 use super::up::{push_policy, start_multicast_router};
-use super::wait::{self, Look};
+use super::wait::{self, PollOutcome};
 
 /// Time allowed for members to receive a new policy or to become ready after a restart.
-const LIMIT: Duration = Duration::from_secs(60);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Applies the resources in `files` and waits until every member has the new policy.
 ///
@@ -43,26 +43,26 @@ pub fn apply(
     }
     let members = members.or(lab.members_wanted);
     let plan = Plan::new(&resources, members)?;
-    same_shape(lab, &plan)?;
-    let programs = preflight::check()?;
+    check_topology_unchanged(lab, &plan)?;
+    let binaries = preflight::check()?;
     let name = lab.lab_name().clone();
     let provisioner = Provisioner::reopen(&name, &plan)?;
-    let (present, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
+    let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
         .members
         .iter()
         .partition(|planned| lab.node(&planned.name).is_ok());
     let mut changed = Vec::new();
-    for planned in &present {
+    for planned in &existing {
         let node = lab.node(&planned.name)?;
-        let wanted = provisioner.member_configuration(planned)?;
-        let present = fs::read_to_string(&node.configuration)
+        let desired = provisioner.member_configuration(planned)?;
+        let existing = fs::read_to_string(&node.configuration)
             .map_err(LabError::file("read", &node.configuration))?;
         // Compare the parsed configurations, because an earlier release may have serialized the
         // same settings differently.
-        let present = serde_saphyr::from_str::<MemberConfig>(&present).ok();
-        if present.as_ref() != Some(&wanted) {
-            same_credentials(node, present.as_ref(), &wanted)?;
-            let text = yaml(&node.configuration, &wanted)?;
+        let existing = serde_saphyr::from_str::<MemberConfig>(&existing).ok();
+        if existing.as_ref() != Some(&desired) {
+            check_credentials_unchanged(node, existing.as_ref(), &desired)?;
+            let text = to_yaml(&node.configuration, &desired)?;
             changed.push((planned.name.clone(), text));
         }
     }
@@ -76,20 +76,21 @@ pub fn apply(
     }
     lab.groups = groups;
     lab.members_wanted = members;
-    for planned in &present {
-        lab.node_mut(&planned.name)?.bypass = provisioner.bypass(planned);
+    for planned in &existing {
+        lab.node_mut(&planned.name)?.bypass = provisioner.bypass_rules(planned);
     }
     lab.save()?;
     for planned in new {
         progress.begin(&planned.name);
-        lab.nodes.push(provisioner.member_node(planned, &programs)?);
+        lab.nodes
+            .push(provisioner.provision_member(planned, &binaries)?);
         lab.save()?;
         let (node, addresses) = (planned.name.as_str(), planned.addresses);
         network::attach(&name, &Attachment { node, addresses })?;
-        start_multicast_router(lab, &programs.plugin)?;
+        start_multicast_router(lab, &binaries.plugin)?;
         node_control::start(lab.node_mut(&planned.name)?)?;
         lab.save()?;
-        node_control::wait_serving(lab, &planned.name, LIMIT)?;
+        node_control::wait_ready(lab, &planned.name, APPLY_TIMEOUT)?;
         progress.done("added");
     }
     if !changed.is_empty() {
@@ -99,22 +100,22 @@ pub fn apply(
             node_control::kill(lab, member, false)?;
             node_control::start(lab.node_mut(member)?)?;
             lab.save()?;
-            node_control::wait_serving(lab, member, LIMIT)?;
+            node_control::wait_ready(lab, member, APPLY_TIMEOUT)?;
         }
         let names: Vec<&str> = changed.iter().map(|(member, _)| member.as_str()).collect();
         progress.done(&format!("restarted: {}", names.join(", ")));
     }
     progress.begin("members");
-    wait::until("the members to have the new policy", LIMIT, || {
-        let behind = lab
+    wait::until("the members to have the new policy", APPLY_TIMEOUT, || {
+        let outdated = lab
             .members()
-            .find(|node| node.is_running() && !follows(node, &revisions));
-        Ok(match behind {
-            Some(node) => Look::NotYet(format!(
+            .find(|node| node.is_running() && !has_policy_revisions(node, &revisions));
+        Ok(match outdated {
+            Some(node) => PollOutcome::Pending(format!(
                 "{} still has a different policy revision",
                 node.name
             )),
-            None => Look::Done(()),
+            None => PollOutcome::Done(()),
         })
     })?;
     progress.done("have the policy");
@@ -123,25 +124,25 @@ pub fn apply(
 
 /// Returns whether a member has the given policy revisions. Groups that the member is not
 /// registered with are ignored.
-fn follows(node: &Node, revisions: &[(u32, u64)]) -> bool {
+fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
     let Ok(status) = control::status(node) else {
         return false;
     };
     let groups = status["groups"].as_array().cloned().unwrap_or_default();
     groups.iter().all(|group| {
-        let wanted = revisions
+        let desired = revisions
             .iter()
             .find(|(number, _)| group["groupID"] == *number);
         group["registered"] == false
-            || wanted.is_none_or(|(_, revision)| group["policyRevision"] == *revision)
+            || desired.is_none_or(|(_, revision)| group["policyRevision"] == *revision)
     })
 }
 
 /// Rejects a plan that changes the key servers, groups or network links, or that removes members.
-fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
-    let other = |what: String| {
+fn check_topology_unchanged(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
+    let reject = |reason: String| {
         Err(LabError::Usage(format!(
-            "{what}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",
+            "{reason}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",
             lab.name
         )))
     };
@@ -153,45 +154,45 @@ fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     for (name, _, priority) in &planned {
         // Only members attached directly to the core router can be added. A non-zero priority
         // identifies a key server.
-        if lab.node(name).is_err() && (*priority > 0 || !plan.in_front_of(name).is_empty()) {
-            return other(format!("{name} is new"));
+        if lab.node(name).is_err() && (*priority > 0 || !plan.gateways_for(name).is_empty()) {
+            return reject(format!("{name} is new"));
         }
     }
     for node in &lab.nodes {
         let name = &node.name;
-        let present = (name, node.addresses, node.priority.unwrap_or(0));
-        if !planned.contains(&present) || plan.in_front_of(name) != node.behind {
-            return other(format!(
+        let existing = (name, node.addresses, node.priority.unwrap_or(0));
+        if !planned.contains(&existing) || plan.gateways_for(name) != node.behind {
+            return reject(format!(
                 "{name} was removed, or its address, gateway or priority changed"
             ));
         }
     }
     let hosts = plan.sites.iter().filter(|site| site.has_host);
-    let hosts = hosts.map(|it| (&it.name, it.addresses, plan.in_front_of(&it.name)));
-    let present = lab.hosts.iter();
-    if hosts.ne(present.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
-        return other("the sites behind members changed".to_owned());
+    let hosts = hosts.map(|it| (&it.name, it.addresses, plan.gateways_for(&it.name)));
+    let existing = lab.hosts.iter();
+    if hosts.ne(existing.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
+        return reject("the sites behind members changed".to_owned());
     }
     let groups = plan.groups.iter().map(|group| &group.policy.name);
     if groups.ne(lab.groups.iter().map(|group| &group.policy.name)) {
-        return other("the list of groups changed".to_owned());
+        return reject("the list of groups changed".to_owned());
     }
     Ok(())
 }
 
 /// Rejects a change to a member's identity or authentication method, because credentials are
 /// provisioned only when the lab is created.
-fn same_credentials(
+fn check_credentials_unchanged(
     node: &Node,
-    present: Option<&MemberConfig>,
-    wanted: &MemberConfig,
+    existing: Option<&MemberConfig>,
+    desired: &MemberConfig,
 ) -> Result<(), LabError> {
     let credentials = |config: &MemberConfig| {
         let first = config.groups.first();
         let authentication = first.map(|group| group.authentication.clone());
         (config.identity.clone(), authentication)
     };
-    if present.map(credentials) == Some(credentials(wanted)) {
+    if existing.map(credentials) == Some(credentials(desired)) {
         return Ok(());
     }
     Err(LabError::Usage(format!(

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use processes::{inside, run_with_input};
+use processes::{netns_command, run_with_input};
 
 use super::error::LabError;
 
@@ -18,6 +18,6 @@ pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), 
 
 /// Runs an `nft` script in a network namespace.
 pub(crate) fn nft(namespace: &str, script: &str) -> Result<(), LabError> {
-    run_with_input(inside(namespace, "nft").args(["-f", "-"]), script)?;
+    run_with_input(netns_command(namespace, "nft").args(["-f", "-"]), script)?;
     Ok(())
 }

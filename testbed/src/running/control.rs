@@ -5,14 +5,14 @@ use super::state::Node;
 
 /// An HTTP response from a member's control socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct ControlResponse {
     pub status: u16,
     pub body: String,
 }
 
 /// Sends one request to a member. Fails with [`LabError::Control`] if the socket is missing or the
 /// response is not HTTP.
-pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError> {
+pub fn request(node: &Node, method: &str, path: &str) -> Result<ControlResponse, LabError> {
     let failed = |message: String| LabError::Control {
         node: node.name.clone(),
         message,
@@ -22,7 +22,7 @@ pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError
         .as_deref()
         .ok_or_else(|| failed("is a key server and has no control socket".to_owned()))?;
     runtime::unix_http::request(socket, method, path, String::new())
-        .map(|response| Answer {
+        .map(|response| ControlResponse {
             status: response.status().as_u16(),
             body: response.into_body(),
         })
@@ -32,22 +32,22 @@ pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError
 /// Fetches a member's status. Fails with [`LabError::Control`] if there is no response or the body
 /// is not JSON.
 pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
-    let answer = request(node, "GET", "/v1/status")?;
-    serde_json::from_str(&answer.body).map_err(|error| LabError::Control {
+    let response = request(node, "GET", "/v1/status")?;
+    serde_json::from_str(&response.body).map_err(|error| LabError::Control {
         node: node.name.clone(),
         message: format!(
             "response with status {} is not valid JSON: {error}",
-            answer.status
+            response.status
         ),
     })
 }
 
 /// Checks that the member is ready: it has keys, a receive path and firewall rules. The error is
 /// the reason why it is not.
-pub fn ready(node: &Node) -> Result<(), String> {
+pub fn check_ready(node: &Node) -> Result<(), String> {
     match request(node, "GET", "/readyz") {
-        Ok(answer) if answer.status == 200 => Ok(()),
-        Ok(answer) => Err(answer.body.trim().to_owned()),
+        Ok(response) if response.status == 200 => Ok(()),
+        Ok(response) => Err(response.body.trim().to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -10,14 +10,14 @@ use super::namespace;
 use super::state::Lab;
 
 /// Time allowed for killed processes to exit.
-const END_LIMIT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of cleanup passes. Repeating catches processes that were spawned during the
 /// previous pass.
-const ROUNDS: usize = 10;
+const MAX_CLEANUP_PASSES: usize = 10;
 
 /// Returns the names of all labs that still have a state directory or a network namespace.
-pub fn remaining() -> Vec<LabName> {
+pub fn existing_labs() -> Vec<LabName> {
     let mut names = Lab::names();
     names.extend(namespace::labs());
     names.sort();
@@ -36,12 +36,12 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
         let recorded = lab.nodes.iter().filter_map(|node| node.process);
         for record in recorded.chain(lab.multicast_router) {
             record.signal(nix::sys::signal::Signal::SIGKILL)?;
-            record.wait_gone(END_LIMIT)?;
+            record.wait_for_exit(EXIT_TIMEOUT)?;
         }
     }
     // Repeat the removal, because an orphaned command from `up` may still be creating namespaces.
     let mut found = namespaces;
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_CLEANUP_PASSES {
         if found.is_empty() {
             break;
         }
@@ -55,12 +55,12 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
 }
 
 fn remove_namespaces(namespaces: &[String]) -> Result<(), LabError> {
-    for _ in 0..ROUNDS {
-        let running = namespace::processes(namespaces);
+    for _ in 0..MAX_CLEANUP_PASSES {
+        let running = namespace::pids(namespaces);
         if running.is_empty() {
             break;
         }
-        processes::kill_all(&running, END_LIMIT)?;
+        processes::kill_all(&running, EXIT_TIMEOUT)?;
     }
     for namespace in namespaces {
         namespace::delete(namespace)?;

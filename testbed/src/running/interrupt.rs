@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::error::LabError;
 
-static REQUESTED: AtomicBool = AtomicBool::new(false);
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Installs handlers for SIGINT, SIGTERM and SIGHUP. These signals then make `check` fail instead
 /// of terminating the process.
@@ -21,18 +21,18 @@ pub fn defer() -> Result<(), LabError> {
             .enable_io()
             .build()
             .map_err(LabError::system("catch signals"))?;
-        let caught = runtime.block_on(async { signal(kind) });
-        let mut caught = caught.map_err(LabError::system("catch signals"))?;
+        let signals = runtime.block_on(async { signal(kind) });
+        let mut signals = signals.map_err(LabError::system("catch signals"))?;
         thread::spawn(move || {
-            runtime.block_on(caught.recv());
-            REQUESTED.store(true, Ordering::Relaxed);
+            runtime.block_on(signals.recv());
+            INTERRUPTED.store(true, Ordering::Relaxed);
         });
     }
     Ok(())
 }
 
 pub(super) fn check() -> Result<(), LabError> {
-    if REQUESTED.load(Ordering::Relaxed) {
+    if INTERRUPTED.load(Ordering::Relaxed) {
         return Err(LabError::Interrupted);
     }
     Ok(())

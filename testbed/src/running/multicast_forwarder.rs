@@ -14,14 +14,14 @@ use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use socket2::{SockFilter, Socket};
 
 use super::error::LabError;
-use super::packet_socket::{self, LARGEST_FRAME, OUTGOING};
+use super::packet_socket::{self, MAX_FRAME_LEN, PACKET_OUTGOING};
 use super::socket_option;
 
 /// Length of the `virtio_net_hdr` that precedes the Ethernet header.
-const OFFLOAD: usize = 10;
-const ETHERNET: usize = 14;
+const VNET_HEADER_LEN: usize = 10;
+const ETHERNET_HEADER_LEN: usize = 14;
 /// Size of the socket receive buffer, which absorbs scheduling delays on a busy machine.
-const RECEIVE_BUFFER_OCTETS: i32 = 32 << 20;
+const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
 /// Forwards multicast between the given interface indices until the process exits. Creates the file
 /// `ready` once forwarding starts.
@@ -35,7 +35,7 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
         })
         .collect();
     std::fs::write(ready, b"").map_err(LabError::file("write", ready))?;
-    let mut buffer = vec![0_u8; LARGEST_FRAME];
+    let mut buffer = vec![0_u8; MAX_FRAME_LEN];
     loop {
         let mut descriptors = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
         poll(&mut descriptors, PollTimeout::NONE)
@@ -47,13 +47,13 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::system("read a multicast packet")(error)),
         };
-        let Some(from) = from.filter(|from| from.pkttype() != OUTGOING) else {
+        let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
         };
         let Some(frame) = buffer.get_mut(..length) else {
             continue;
         };
-        if !take_hop(frame) {
+        if !decrement_ttl(frame) {
             continue;
         }
         for (interface, address) in &addresses {
@@ -66,7 +66,7 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
 }
 
 fn open() -> io::Result<Socket> {
-    let socket = packet_socket::open(RECEIVE_BUFFER_OCTETS)?;
+    let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)?;
     // Accept only frames with the group bit in the destination MAC, to skip the far more numerous
     // unicast frames.
     let code = |code: u32| u16::try_from(code).unwrap_or_default();
@@ -81,18 +81,19 @@ fn open() -> io::Result<Socket> {
 
 /// Decrements the TTL or hop limit of a routable multicast frame. Returns false if the frame must
 /// not be forwarded.
-fn take_hop(frame: &mut [u8]) -> bool {
-    let Some((head, packet)) = frame.split_at_mut_checked(OFFLOAD + ETHERNET) else {
+fn decrement_ttl(frame: &mut [u8]) -> bool {
+    let Some((head, packet)) = frame.split_at_mut_checked(VNET_HEADER_LEN + ETHERNET_HEADER_LEN)
+    else {
         return false;
     };
     match head {
-        [.., 0x08, 0x00] => take_hop_ipv4(packet).is_some(),
-        [.., 0x86, 0xdd] => take_hop_ipv6(packet).is_some(),
+        [.., 0x08, 0x00] => decrement_ipv4_ttl(packet).is_some(),
+        [.., 0x86, 0xdd] => decrement_ipv6_hop_limit(packet).is_some(),
         _ => false,
     }
 }
 
-fn take_hop_ipv4(packet: &mut [u8]) -> Option<()> {
+fn decrement_ipv4_ttl(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<20>()?;
     // 224.0.0.0/24 is link-local and is never forwarded (RFC 5771 §4).
     let routed = matches!(header[16], 224..=239) && header[16..19] != [224, 0, 0];
@@ -108,7 +109,7 @@ fn take_hop_ipv4(packet: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-fn take_hop_ipv6(packet: &mut [u8]) -> Option<()> {
+fn decrement_ipv6_hop_limit(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<40>()?;
     // Multicast scopes up to 2 (link-local) are never forwarded (RFC 4291 §2.7).
     let routed = header[24] == 0xff && header[25] & 0x0f > 2;
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     fn frame(kind: [u8; 2], packet: &[u8]) -> Vec<u8> {
-        let mut frame = vec![0; OFFLOAD + ETHERNET - 2];
+        let mut frame = vec![0; VNET_HEADER_LEN + ETHERNET_HEADER_LEN - 2];
         frame.extend(kind);
         frame.extend(packet);
         frame
@@ -136,12 +137,12 @@ mod tests {
             0x45, 0, 0, 20, 7, 7, 0, 0, hops, 17, 0, 0, 10, 0, 0, 1, group[0], group[1], group[2],
             group[3],
         ];
-        let sum = !total(&header);
+        let sum = !ones_complement_sum(&header);
         header[10..12].copy_from_slice(&sum.to_be_bytes());
         header
     }
 
-    fn total(header: &[u8]) -> u16 {
+    fn ones_complement_sum(header: &[u8]) -> u16 {
         let words = header.chunks(2);
         let mut sum: u32 = words
             .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
@@ -153,34 +154,34 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_packet_has_one_hop_less_and_a_good_checksum() {
+    fn forwarding_decrements_ttl_and_keeps_checksum_valid() {
         for hops in 2..=255 {
             let mut frame = frame([8, 0], &ipv4(hops, [239, 192, 1, 1]));
-            assert!(take_hop(&mut frame));
-            let header = &frame[OFFLOAD + ETHERNET..];
-            assert_eq!((header[8], total(header)), (hops - 1, 0xffff));
+            assert!(decrement_ttl(&mut frame));
+            let header = &frame[VNET_HEADER_LEN + ETHERNET_HEADER_LEN..];
+            assert_eq!((header[8], ones_complement_sum(header)), (hops - 1, 0xffff));
         }
         let mut packet = vec![0; 40];
         (packet[7], packet[24], packet[25]) = (8, 0xff, 0x05);
         let mut frame = frame([0x86, 0xdd], &packet);
-        assert!(take_hop(&mut frame));
-        assert_eq!(frame[OFFLOAD + ETHERNET + 7], 7);
+        assert!(decrement_ttl(&mut frame));
+        assert_eq!(frame[VNET_HEADER_LEN + ETHERNET_HEADER_LEN + 7], 7);
     }
 
     #[test]
-    fn what_stays_on_its_link_or_has_no_hop_left_is_not_forwarded() {
+    fn does_not_forward_link_local_or_expired_packets() {
         for (hops, group) in [
             (1, [239, 1, 1, 1]),
             (8, [224, 0, 0, 22]),
             (8, [255, 255, 255, 255]),
             (8, [10, 0, 0, 2]),
         ] {
-            assert!(!take_hop(&mut frame([8, 0], &ipv4(hops, group))));
+            assert!(!decrement_ttl(&mut frame([8, 0], &ipv4(hops, group))));
         }
         let mut packet = vec![0; 40];
         (packet[7], packet[24], packet[25]) = (8, 0xff, 0x02);
-        assert!(!take_hop(&mut frame([0x86, 0xdd], &packet)));
-        assert!(!take_hop(&mut frame([8, 6], &packet)), "ARP");
-        assert!(!take_hop(&mut [0; 20]));
+        assert!(!decrement_ttl(&mut frame([0x86, 0xdd], &packet)));
+        assert!(!decrement_ttl(&mut frame([8, 6], &packet)), "ARP");
+        assert!(!decrement_ttl(&mut [0; 20]));
     }
 }

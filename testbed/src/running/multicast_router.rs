@@ -17,18 +17,18 @@ use super::error::LabError;
 use super::{multicast_forwarder, socket_option};
 
 /// Maximum number of interfaces in the kernel's multicast routing tables (`MAXVIFS`, `MAXMIFS`).
-pub const MAXIMUM_INTERFACES: usize = 32;
+pub const MAX_INTERFACES: usize = 32;
 
 /// Socket option that enables multicast routing. IPv6 uses the same value.
-const INIT: i32 = 200;
+const MRT_INIT: i32 = 200;
 /// Socket option that adds a multicast interface. IPv6 uses the same value.
-const ADD_INTERFACE: i32 = 202;
+const MRT_ADD_VIF: i32 = 202;
 /// Socket option that adds a forwarding cache entry. IPv6 uses the same value.
-const ADD_ENTRY: i32 = 204;
+const MRT_ADD_MFC: i32 = 204;
 /// Flag that identifies the interface by its index.
-const USE_INTERFACE_INDEX: u8 = 8;
+const VIFF_USE_IFINDEX: u8 = 8;
 /// Upcall type for a missing multicast route (`IGMPMSG_NOCACHE`, `MRT6MSG_NOCACHE`).
-const NO_ROUTE: u8 = 1;
+const UPCALL_NOCACHE: u8 = 1;
 
 /// Routes multicast between `interfaces` in the current network namespace until the process exits.
 ///
@@ -36,9 +36,9 @@ const NO_ROUTE: u8 = 1;
 /// multicast routing table. Falls back to user-space forwarding if the kernel lacks multicast
 /// routing.
 pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
-    if interfaces.len() > MAXIMUM_INTERFACES {
+    if interfaces.len() > MAX_INTERFACES {
         return Err(LabError::Environment(format!(
-            "the kernel routes multicast between at most {MAXIMUM_INTERFACES} interfaces, this lab has {}",
+            "the kernel routes multicast between at most {MAX_INTERFACES} interfaces, this lab has {}",
             interfaces.len()
         )));
     }
@@ -48,8 +48,8 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
         .collect::<io::Result<_>>()
         .map_err(LabError::system("find the core's interfaces"))?;
     let count = u8::try_from(indices.len()).unwrap_or(u8::MAX);
-    let tables = Table::open(Family::Ipv4, &indices)
-        .and_then(|ipv4| Ok((ipv4, Table::open(Family::Ipv6, &indices)?)));
+    let tables = MrouteTable::open(Family::Ipv4, &indices)
+        .and_then(|ipv4| Ok((ipv4, MrouteTable::open(Family::Ipv6, &indices)?)));
     let (mut ipv4, mut ipv6) = match tables {
         Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => {
             return multicast_forwarder::run(&indices, ready);
@@ -66,7 +66,7 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
             .map_err(LabError::system("wait for multicast routing upcalls"))?;
         for table in [&mut ipv4, &mut ipv6] {
             table
-                .answer_reports(count)
+                .handle_upcalls(count)
                 .map_err(LabError::system("add a multicast route"))?;
         }
     }
@@ -100,12 +100,12 @@ impl Family {
     }
 
     /// Encodes a `struct vifctl` (IPv4) or `struct mif6ctl` (IPv6).
-    fn interface(self, number: u16, index: u16) -> Vec<u8> {
+    fn encode_interface(self, number: u16, index: u16) -> Vec<u8> {
         let mut value = Vec::with_capacity(16);
         value.extend(number.to_ne_bytes());
         match self {
             Self::Ipv4 => {
-                value.extend([USE_INTERFACE_INDEX, 1]); // flags, TTL threshold
+                value.extend([VIFF_USE_IFINDEX, 1]); // flags, TTL threshold
                 value.extend([0; 4]); // rate limit
                 value.extend(i32::from(index).to_ne_bytes());
                 value.extend([0; 4]); // tunnel address: unused
@@ -122,17 +122,17 @@ impl Family {
 
     /// Encodes a `struct mfcctl` (IPv4) or `struct mf6cctl` (IPv6) that forwards from the upcall's
     /// interface to all other interfaces.
-    fn entry(self, report: &Report, interfaces: u8) -> Vec<u8> {
+    fn encode_route(self, upcall: &Upcall, interfaces: u8) -> Vec<u8> {
         let mut value = Vec::with_capacity(92);
         match self {
             Self::Ipv4 => {
-                value.extend(&report.source);
-                value.extend(&report.group);
-                value.extend(report.interface.to_ne_bytes());
+                value.extend(&upcall.source);
+                value.extend(&upcall.group);
+                value.extend(upcall.interface.to_ne_bytes());
                 value.extend((0..32_u16).map(|number| {
                     // Per-interface TTL threshold: 255 disables forwarding, and 1 forwards packets
                     // with a TTL above 1.
-                    if number < u16::from(interfaces) && number != report.interface {
+                    if number < u16::from(interfaces) && number != upcall.interface {
                         1
                     } else {
                         255
@@ -141,7 +141,7 @@ impl Family {
                 value.extend([0; 2 + 16]); // padding and the kernel's counters
             }
             Self::Ipv6 => {
-                for address in [&report.source, &report.group] {
+                for address in [&upcall.source, &upcall.group] {
                     value.extend(
                         u16::try_from(libc::AF_INET6)
                             .unwrap_or_default()
@@ -151,14 +151,14 @@ impl Family {
                     value.extend(address);
                     value.extend([0; 4]); // scope ID
                 }
-                value.extend(report.interface.to_ne_bytes());
+                value.extend(upcall.interface.to_ne_bytes());
                 value.extend([0; 2]); // padding
                 let mut set: u32 = if interfaces >= 32 {
                     u32::MAX
                 } else {
                     (1 << interfaces) - 1
                 };
-                set &= !(1_u32.checked_shl(u32::from(report.interface)).unwrap_or(0));
+                set &= !(1_u32.checked_shl(u32::from(upcall.interface)).unwrap_or(0));
                 value.extend(set.to_ne_bytes());
                 value.extend([0; 28]); // interfaces 32 to 255
             }
@@ -169,13 +169,13 @@ impl Family {
 
 /// A kernel upcall about a multicast packet that has no route.
 #[derive(Debug, PartialEq, Eq)]
-struct Report {
+struct Upcall {
     interface: u16,
     source: Vec<u8>,
     group: Vec<u8>,
 }
 
-impl Report {
+impl Upcall {
     /// Parses a `struct igmpmsg` or `struct mrt6msg`. Returns `None` for any other message.
     fn parse(family: Family, message: &[u8]) -> Option<Self> {
         match family {
@@ -185,7 +185,7 @@ impl Report {
                 // packet.
                 let must_be_zero = *message.get(9)?;
                 let interface = u16::from_le_bytes([*message.get(10)?, *message.get(11)?]);
-                (kind == NO_ROUTE && must_be_zero == 0).then_some(Self {
+                (kind == UPCALL_NOCACHE && must_be_zero == 0).then_some(Self {
                     interface,
                     source: message.get(12..16)?.to_vec(),
                     group: message.get(16..20)?.to_vec(),
@@ -195,7 +195,7 @@ impl Report {
                 let must_be_zero = *message.first()?;
                 let kind = *message.get(1)?;
                 let interface = u16::from_ne_bytes([*message.get(2)?, *message.get(3)?]);
-                (kind == NO_ROUTE && must_be_zero == 0).then_some(Self {
+                (kind == UPCALL_NOCACHE && must_be_zero == 0).then_some(Self {
                     interface,
                     source: message.get(8..24)?.to_vec(),
                     group: message.get(24..40)?.to_vec(),
@@ -205,24 +205,24 @@ impl Report {
     }
 }
 
-struct Table {
+struct MrouteTable {
     family: Family,
     socket: Socket,
 }
 
-impl Table {
+impl MrouteTable {
     fn open(family: Family, indices: &[u16]) -> io::Result<Self> {
         let socket = family.open()?;
-        socket_option::set(&socket, family.level(), INIT, &1_i32.to_ne_bytes())?;
+        socket_option::set(&socket, family.level(), MRT_INIT, &1_i32.to_ne_bytes())?;
         for (number, index) in (0_u16..).zip(indices) {
-            let value = family.interface(number, *index);
-            socket_option::set(&socket, family.level(), ADD_INTERFACE, &value)?;
+            let value = family.encode_interface(number, *index);
+            socket_option::set(&socket, family.level(), MRT_ADD_VIF, &value)?;
         }
         socket.set_nonblocking(true)?;
         Ok(Self { family, socket })
     }
 
-    fn answer_reports(&mut self, interfaces: u8) -> io::Result<()> {
+    fn handle_upcalls(&mut self, interfaces: u8) -> io::Result<()> {
         let mut message = [0_u8; 2048];
         loop {
             let length = match (&self.socket).read(&mut message) {
@@ -231,11 +231,11 @@ impl Table {
                 Err(error) => return Err(error),
             };
             let received = message.get(..length).unwrap_or_default();
-            let Some(report) = Report::parse(self.family, received) else {
+            let Some(upcall) = Upcall::parse(self.family, received) else {
                 continue;
             };
-            let entry = self.family.entry(&report, interfaces);
-            socket_option::set(&self.socket, self.family.level(), ADD_ENTRY, &entry)?;
+            let entry = self.family.encode_route(&upcall, interfaces);
+            socket_option::set(&self.socket, self.family.level(), MRT_ADD_MFC, &entry)?;
         }
     }
 }
@@ -244,38 +244,38 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn report(interface: u16, octets: usize) -> Report {
-        Report {
+    fn upcall(interface: u16, address_len: usize) -> Upcall {
+        Upcall {
             interface,
-            source: vec![1; octets],
-            group: vec![2; octets],
+            source: vec![1; address_len],
+            group: vec![2; address_len],
         }
     }
 
     #[test]
-    fn structures_have_the_size_the_kernel_asks_for() {
-        assert_eq!(Family::Ipv4.interface(0, 1).len(), 16);
-        assert_eq!(Family::Ipv6.interface(0, 1).len(), 12);
-        assert_eq!(Family::Ipv4.entry(&report(0, 4), 3).len(), 60);
-        assert_eq!(Family::Ipv6.entry(&report(0, 16), 3).len(), 92);
+    fn encoded_structs_have_kernel_sizes() {
+        assert_eq!(Family::Ipv4.encode_interface(0, 1).len(), 16);
+        assert_eq!(Family::Ipv6.encode_interface(0, 1).len(), 12);
+        assert_eq!(Family::Ipv4.encode_route(&upcall(0, 4), 3).len(), 60);
+        assert_eq!(Family::Ipv6.encode_route(&upcall(0, 16), 3).len(), 92);
     }
 
     #[test]
-    fn a_packet_is_never_sent_back_to_where_it_came_from() {
-        let ipv4 = Family::Ipv4.entry(&report(1, 4), 3);
+    fn route_excludes_ingress_interface() {
+        let ipv4 = Family::Ipv4.encode_route(&upcall(1, 4), 3);
         assert_eq!(ipv4[10..14], [1, 255, 1, 255]);
-        let ipv6 = Family::Ipv6.entry(&report(1, 16), 3);
+        let ipv6 = Family::Ipv6.encode_route(&upcall(1, 16), 3);
         assert_eq!(ipv6[60..64], 0b101_u32.to_ne_bytes());
-        let full = Family::Ipv6.entry(&report(31, 16), 32);
+        let full = Family::Ipv6.encode_route(&upcall(31, 16), 32);
         assert_eq!(full[60..64], (u32::MAX >> 1).to_ne_bytes());
     }
 
     #[test]
-    fn an_ordinary_igmp_packet_is_not_taken_for_a_report() {
+    fn igmp_packet_is_not_parsed_as_upcall() {
         let mut packet = [0_u8; 24];
         packet[8] = 1;
         packet[9] = 2;
-        assert_eq!(Report::parse(Family::Ipv4, &packet), None);
-        assert_eq!(Report::parse(Family::Ipv4, &packet[..12]), None);
+        assert_eq!(Upcall::parse(Family::Ipv4, &packet), None);
+        assert_eq!(Upcall::parse(Family::Ipv4, &packet[..12]), None);
     }
 }

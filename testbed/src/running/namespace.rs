@@ -8,7 +8,7 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 
-pub use processes::inside as command;
+pub use processes::netns_command as command;
 
 use super::command::ip_batch;
 use super::error::LabError;
@@ -36,22 +36,22 @@ pub fn delete(namespace: &str) -> Result<(), LabError> {
 
 /// Returns the sorted names of a lab's existing network namespaces.
 pub fn list(lab: &LabName) -> Vec<String> {
-    let mut found: Vec<String> = all().filter(|name| lab.owns_namespace(name)).collect();
+    let mut found: Vec<String> = list_all().filter(|name| lab.owns_namespace(name)).collect();
     found.sort();
     found
 }
 
 /// Returns the sorted names of all labs that have a network namespace.
 pub fn labs() -> Vec<LabName> {
-    let mut found: Vec<LabName> = all()
-        .filter_map(|name| LabName::of_namespace(&name))
+    let mut found: Vec<LabName> = list_all()
+        .filter_map(|name| LabName::from_namespace(&name))
         .collect();
     found.sort();
     found.dedup();
     found
 }
 
-fn all() -> impl Iterator<Item = String> {
+fn list_all() -> impl Iterator<Item = String> {
     fs::read_dir(NAMESPACE_ROOT)
         .into_iter()
         .flatten()
@@ -74,7 +74,7 @@ pub fn enter(namespace: &str) -> Result<(), LabError> {
 }
 
 /// Runs `work` on a new thread inside the namespace and waits for its result.
-pub fn inside<T, F>(namespace: &str, work: F) -> Result<T, LabError>
+pub fn run_in<T, F>(namespace: &str, work: F) -> Result<T, LabError>
 where
     T: Send,
     F: FnOnce() -> Result<T, LabError> + Send,
@@ -84,14 +84,14 @@ where
             enter(namespace)?;
             work()
         });
-        let ended = thread.join();
-        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let result = thread.join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Resolves interface names to kernel indices in a network namespace, preserving their order.
 pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>, LabError> {
-    inside(namespace, || {
+    run_in(namespace, || {
         let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
             Ok(index) => Ok(index as usize),
             Err(error) => Err(LabError::system(format!("find the interface {name}"))(
@@ -105,17 +105,17 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
 /// Returns the PIDs of all processes whose main thread is in one of `namespaces`.
 ///
 /// The lab creates its own namespaces, so they contain no unrelated processes.
-pub fn processes(namespaces: &[String]) -> Vec<i32> {
+pub fn pids(namespaces: &[String]) -> Vec<i32> {
     let inodes: Vec<u64> = namespaces
         .iter()
         .filter_map(|name| Some(fs::metadata(path(name)).ok()?.ino()))
         .collect();
-    let own = std::process::id();
+    let own_pid = std::process::id();
     fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
-        .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own))
+        .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own_pid))
         .filter(|pid| {
             fs::metadata(format!("/proc/{pid}/ns/net"))
                 .is_ok_and(|namespace| inodes.contains(&namespace.ino()))

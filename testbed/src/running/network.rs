@@ -17,7 +17,7 @@ const PARTITION_TABLE: &str = "getvpn_lab";
 
 /// Sysctls for the core router: forwarding on, duplicate address detection and reverse path
 /// filtering off.
-const CORE_SETTINGS: [(&str, &str); 5] = [
+const CORE_SYSCTLS: [(&str, &str); 5] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
     ("ipv6/conf/default/accept_dad", "0"),
@@ -27,7 +27,7 @@ const CORE_SETTINGS: [(&str, &str); 5] = [
 
 /// Sysctls for a node: no router advertisements, and no duplicate address detection, so IPv6
 /// addresses are usable immediately.
-pub(super) const NODE_SETTINGS: [(&str, &str); 2] = [
+pub(super) const NODE_SYSCTLS: [(&str, &str); 2] = [
     ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/accept_ra", "0"),
 ];
@@ -49,31 +49,31 @@ pub fn build(lab: &LabName, nodes: &[Attachment<'_>]) -> Result<(), LabError> {
     namespaces.extend(nodes.iter().map(|node| lab.namespace(node.node)));
     namespace::create(&namespaces)?;
 
-    settings(&core, &CORE_SETTINGS)?;
-    let mut in_core = vec!["link set lo up".to_owned()];
+    set_sysctls(&core, &CORE_SYSCTLS)?;
+    let mut core_batch = vec!["link set lo up".to_owned()];
     for attachment in nodes {
-        settings(&lab.namespace(attachment.node), &NODE_SETTINGS)?;
-        in_core.extend(core_lines(lab, attachment));
+        set_sysctls(&lab.namespace(attachment.node), &NODE_SYSCTLS)?;
+        core_batch.extend(core_ip_commands(lab, attachment));
     }
-    ip_batch(Some(&core), &in_core)?;
+    ip_batch(Some(&core), &core_batch)?;
     for attachment in nodes {
         let namespace = lab.namespace(attachment.node);
-        ip_batch(Some(&namespace), &node_lines(attachment))?;
+        ip_batch(Some(&namespace), &node_ip_commands(attachment))?;
     }
-    partition_table(&core)
+    create_partition_table(&core)
 }
 
 /// Adds a node to an existing lab network.
 pub fn attach(lab: &LabName, attachment: &Attachment<'_>) -> Result<(), LabError> {
     let namespace = lab.namespace(attachment.node);
     namespace::create(std::slice::from_ref(&namespace))?;
-    settings(&namespace, &NODE_SETTINGS)?;
+    set_sysctls(&namespace, &NODE_SYSCTLS)?;
     let core = lab.core_namespace();
-    ip_batch(Some(&core), &core_lines(lab, attachment))?;
-    ip_batch(Some(&namespace), &node_lines(attachment))
+    ip_batch(Some(&core), &core_ip_commands(lab, attachment))?;
+    ip_batch(Some(&namespace), &node_ip_commands(attachment))
 }
 
-fn core_lines(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
+fn core_ip_commands(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
     let Attachment { node, addresses } = attachment;
     let namespace = lab.namespace(node);
     [
@@ -84,11 +84,11 @@ fn core_lines(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
     ]
 }
 
-fn node_lines(attachment: &Attachment<'_>) -> Vec<String> {
+fn node_ip_commands(attachment: &Attachment<'_>) -> Vec<String> {
     let addresses = &attachment.addresses;
     let mut lines = vec!["link set lo up".to_owned()];
     let own = (addresses.ipv4, addresses.ipv6);
-    lines.extend(link_lines(NODE_INTERFACE, own, (24, 64)));
+    lines.extend(link_ip_commands(NODE_INTERFACE, own, (24, 64)));
     lines.push(format!("route add default via {}", addresses.gateway_ipv4));
     lines.push(format!("route add default via {}", addresses.gateway_ipv6));
     lines
@@ -96,20 +96,20 @@ fn node_lines(attachment: &Attachment<'_>) -> Vec<String> {
 
 /// Returns the `ip` commands that assign an interface's addresses, with the given prefix lengths,
 /// and bring it up.
-pub(super) fn link_lines(
+pub(super) fn link_ip_commands(
     name: &str,
     (ipv4, ipv6): (Ipv4Addr, Ipv6Addr),
-    lengths: (u8, u8),
+    prefix_lengths: (u8, u8),
 ) -> [String; 3] {
     [
-        format!("address add {ipv4}/{} dev {name}", lengths.0),
-        format!("address add {ipv6}/{} dev {name} nodad", lengths.1),
+        format!("address add {ipv4}/{} dev {name}", prefix_lengths.0),
+        format!("address add {ipv6}/{} dev {name} nodad", prefix_lengths.1),
         format!("link set {name} up"),
     ]
 }
 
-pub(super) fn settings(namespace: &str, values: &[(&str, &str)]) -> Result<(), LabError> {
-    namespace::inside(namespace, || {
+pub(super) fn set_sysctls(namespace: &str, values: &[(&str, &str)]) -> Result<(), LabError> {
+    namespace::run_in(namespace, || {
         values.iter().try_for_each(|(name, value)| {
             let path = format!("/proc/sys/net/{name}");
             fs::write(&path, value).map_err(LabError::file("write", &path))
@@ -119,7 +119,7 @@ pub(super) fn settings(namespace: &str, values: &[(&str, &str)]) -> Result<(), L
 
 /// Creates the nftables table for partitions. Its sets hold the blocked interfaces and the blocked
 /// ordered interface pairs.
-fn partition_table(core: &str) -> Result<(), LabError> {
+fn create_partition_table(core: &str) -> Result<(), LabError> {
     nft(
         core,
         &format!(
@@ -141,14 +141,14 @@ fn partition_table(core: &str) -> Result<(), LabError> {
 
 /// The scope of a network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut<'a> {
+pub enum PartitionScope<'a> {
     /// Isolates one node from the whole network.
     Node(&'a str),
     /// Isolates two nodes from each other.
     Pair(&'a str, &'a str),
 }
 
-impl Cut<'_> {
+impl PartitionScope<'_> {
     fn elements(self) -> (&'static str, String) {
         match self {
             Self::Node(node) => ("nodes", format!("\"{node}\"")),
@@ -158,25 +158,25 @@ impl Cut<'_> {
 }
 
 /// Partitions the network by silently dropping the affected packets. Idempotent.
-pub fn partition(lab: &LabName, cut: Cut<'_>) -> Result<(), LabError> {
-    change_sets(lab, "add", cut)
+pub fn partition(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabError> {
+    change_sets(lab, "add", scope)
 }
 
 /// Removes a partition created by [`partition`]. Succeeds if the partition does not exist.
-pub fn join(lab: &LabName, cut: Cut<'_>) -> Result<(), LabError> {
+pub fn heal(lab: &LabName, scope: PartitionScope<'_>) -> Result<(), LabError> {
     // Add the elements first, because nft fails to delete elements that do not exist.
-    change_sets(lab, "add", cut)?;
-    change_sets(lab, "delete", cut)
+    change_sets(lab, "add", scope)?;
+    change_sets(lab, "delete", scope)
 }
 
-pub fn join_all(lab: &LabName) -> Result<(), LabError> {
+pub fn heal_all(lab: &LabName) -> Result<(), LabError> {
     let script =
         format!("flush set inet {PARTITION_TABLE} nodes\nflush set inet {PARTITION_TABLE} pairs\n");
     nft(&lab.core_namespace(), &script)
 }
 
-fn change_sets(lab: &LabName, verb: &str, cut: Cut<'_>) -> Result<(), LabError> {
-    let (set, elements) = cut.elements();
+fn change_sets(lab: &LabName, verb: &str, scope: PartitionScope<'_>) -> Result<(), LabError> {
+    let (set, elements) = scope.elements();
     let script = format!("{verb} element inet {PARTITION_TABLE} {set} {{ {elements} }}\n");
     nft(&lab.core_namespace(), &script)
 }

@@ -5,43 +5,43 @@ use std::time::Duration;
 use crds::admin::status::ServerStatus;
 use nix::sys::signal::Signal;
 
-use processes::{ProcessRecord, inside};
+use processes::{ProcessRecord, netns_command};
 
 use super::admin::Admin;
 use super::control;
 use super::error::LabError;
 use super::network;
 use super::state::{Lab, Node, NodeRole};
-use super::wait::{self, Look};
+use super::wait::{self, PollOutcome};
 
 /// Time allowed for a process to exit after SIGTERM.
-const TERMINATION_LIMIT: Duration = Duration::from_secs(15);
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time allowed for a node to become ready.
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts the process of a stopped node.
 pub fn start(node: &mut Node) -> Result<(), LabError> {
-    let mut program = inside(&node.namespace, &node.program);
-    program.arg("--config").arg(&node.configuration);
-    let process = ProcessRecord::start(&program, &node.log)?;
+    let mut command = netns_command(&node.namespace, &node.program);
+    command.arg("--config").arg(&node.configuration);
+    let process = ProcessRecord::start(&command, &node.log)?;
     node.process = Some(process);
     Ok(())
 }
 
 /// Stops a node's process with `SIGKILL` if `force` is set, otherwise with `SIGTERM`, and waits for
 /// it to exit.
-pub fn kill(lab: &Lab, name: &str, at_once: bool) -> Result<(), LabError> {
+pub fn kill(lab: &Lab, name: &str, force: bool) -> Result<(), LabError> {
     let node = lab.node(name)?;
     let Some(process) = node.process else {
         return Ok(());
     };
-    process.signal(if at_once {
+    process.signal(if force {
         Signal::SIGKILL
     } else {
         Signal::SIGTERM
     })?;
-    Ok(process.wait_gone(TERMINATION_LIMIT)?)
+    Ok(process.wait_for_exit(TERMINATION_TIMEOUT)?)
 }
 
 /// Removes a node's network partitions, restarts the node if it is stopped, and waits until it is
@@ -50,9 +50,9 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
     let lab_name = lab.lab_name().clone();
     let others: Vec<String> = lab.nodes.iter().map(|node| node.name.clone()).collect();
     let node = lab.node_mut(name)?;
-    network::join(&lab_name, network::Cut::Node(name))?;
+    network::heal(&lab_name, network::PartitionScope::Node(name))?;
     for other in others.iter().filter(|other| *other != name) {
-        network::join(&lab_name, network::Cut::Pair(name, other))?;
+        network::heal(&lab_name, network::PartitionScope::Pair(name, other))?;
     }
     if !node.is_running() {
         start(node)?;
@@ -63,7 +63,7 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
 
 /// Removes all partitions, restarts all stopped nodes, and waits until they are ready.
 pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
-    network::join_all(lab.lab_name())?;
+    network::heal_all(lab.lab_name())?;
     for node in &mut lab.nodes {
         if !node.is_running() {
             start(node)?;
@@ -77,10 +77,13 @@ pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
 /// Waits until a node is ready. Skips evicted members, which can never become ready.
 fn wait_healed(lab: &Lab, name: &str) -> Result<(), LabError> {
     let node = lab.node(name)?;
-    if node.role == NodeRole::Member && control::ready(node).is_err() && is_evicted(lab, node)? {
+    if node.role == NodeRole::Member
+        && control::check_ready(node).is_err()
+        && is_evicted(lab, node)?
+    {
         return Ok(());
     }
-    wait_serving(lab, name, READY_LIMIT)
+    wait_ready(lab, name, READY_TIMEOUT)
 }
 
 /// Returns whether a key server lists the member as evicted from one of its groups.
@@ -94,31 +97,31 @@ fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
 }
 
 /// Waits until a node is ready: a key server has found the primary, or a member has keys.
-pub fn wait_serving(lab: &Lab, name: &str, limit: Duration) -> Result<(), LabError> {
+pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabError> {
     let node = lab.node(name)?;
     match node.role {
         NodeRole::Host => Ok(()),
         NodeRole::KeyServer => {
             let admin = Admin::new(lab.lab_name())?;
             let waiting_for = format!("key server {name} to know the primary");
-            wait::until(&waiting_for, limit, || {
-                wait::all_running([node], &waiting_for)?;
+            wait::until(&waiting_for, timeout, || {
+                wait::ensure_running([node], &waiting_for)?;
                 Ok(match admin.status(node) {
                     Ok(ServerStatus {
                         primary: Some(_), ..
-                    }) => Look::Done(()),
-                    Ok(status) => Look::NotYet(format!("its role is {:?}", status.role)),
-                    Err(error) => Look::NotYet(error.to_string()),
+                    }) => PollOutcome::Done(()),
+                    Ok(status) => PollOutcome::Pending(format!("its role is {:?}", status.role)),
+                    Err(error) => PollOutcome::Pending(error.to_string()),
                 })
             })
         }
         NodeRole::Member => {
             let waiting_for = format!("member {name} to be registered");
-            wait::until(&waiting_for, limit, || {
-                wait::all_running([node], &waiting_for)?;
-                Ok(match control::ready(node) {
-                    Ok(()) => Look::Done(()),
-                    Err(why) => Look::NotYet(why),
+            wait::until(&waiting_for, timeout, || {
+                wait::ensure_running([node], &waiting_for)?;
+                Ok(match control::check_ready(node) {
+                    Ok(()) => PollOutcome::Done(()),
+                    Err(reason) => PollOutcome::Pending(reason),
                 })
             })
         }

@@ -12,9 +12,9 @@ const ALL_PROTOCOLS: i32 = 0x0003_u16.to_be() as i32;
 /// Socket option that prefixes each received and sent frame with a `virtio_net_hdr`.
 const PACKET_VNET_HDR: i32 = 15;
 /// Packet type of egress frames. Readers skip these, because they already saw the frame on ingress.
-pub(super) const OUTGOING: u8 = 4;
+pub(super) const PACKET_OUTGOING: u8 = 4;
 /// Maximum size of a GSO packet, including headers.
-pub(super) const LARGEST_FRAME: usize = (64 << 10) + 512;
+pub(super) const MAX_FRAME_LEN: usize = (64 << 10) + 512;
 
 /// Opens a non-blocking packet socket on all interfaces of this thread's network namespace, with a
 /// receive buffer of `receive_buffer` bytes.

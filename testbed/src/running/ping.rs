@@ -9,7 +9,7 @@ use super::error::LabError;
 use super::state::{Lab, Node};
 
 /// Maximum number of concurrent pings.
-const AT_A_TIME: usize = 16;
+const MAX_CONCURRENT_PINGS: usize = 16;
 
 /// Returns every ordered pair of distinct members and site hosts.
 pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
@@ -25,7 +25,7 @@ pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
 
 /// Pings once for each pair and returns, in input order, the pairs that got no reply within
 /// `wait_seconds`.
-pub fn unanswered<'a>(
+pub fn unreachable_pairs<'a>(
     pairs: &[(&'a Node, &'a Node)],
     ipv6: bool,
     wait_seconds: u32,
@@ -33,7 +33,7 @@ pub fn unanswered<'a>(
     let next = AtomicUsize::new(0);
     let results: Mutex<Vec<(usize, Result<bool, LabError>)>> = Mutex::default();
     std::thread::scope(|scope| {
-        for _ in 0..AT_A_TIME.min(pairs.len()) {
+        for _ in 0..MAX_CONCURRENT_PINGS.min(pairs.len()) {
             scope.spawn(|| {
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);
@@ -45,9 +45,9 @@ pub fn unanswered<'a>(
                     } else {
                         to.addresses.ipv4.into()
                     };
-                    let answered = once(from, address, wait_seconds);
+                    let replied = ping_once(from, address, wait_seconds);
                     if let Ok(mut results) = results.lock() {
-                        results.push((index, answered));
+                        results.push((index, replied));
                     }
                 }
             });
@@ -55,18 +55,18 @@ pub fn unanswered<'a>(
     });
     let mut results = results.into_inner().unwrap_or_default();
     results.sort_by_key(|(index, _)| *index);
-    let mut silent = Vec::new();
-    for (index, answered) in results {
-        if !answered? {
-            silent.extend(pairs.get(index));
+    let mut failed = Vec::new();
+    for (index, replied) in results {
+        if !replied? {
+            failed.extend(pairs.get(index));
         }
     }
-    Ok(silent)
+    Ok(failed)
 }
 
 /// Sends one echo request and returns whether a reply arrived.
-fn once(from: &Node, to: IpAddr, wait_seconds: u32) -> Result<bool, LabError> {
-    let status = processes::inside(&from.namespace, "ping")
+fn ping_once(from: &Node, to: IpAddr, wait_seconds: u32) -> Result<bool, LabError> {
+    let status = processes::netns_command(&from.namespace, "ping")
         .args(["-n", "-q", "-c", "1", "-W", &wait_seconds.to_string()])
         .arg(to.to_string())
         .stdin(Stdio::null())

@@ -13,10 +13,10 @@ use super::user_namespace;
 const TUN_DEVICE: &str = "/dev/net/tun";
 
 /// Environment variable with the directory of the getvpn binaries.
-const PROGRAM_DIRECTORY_VARIABLE: &str = "GETVPN_BIN_DIR";
+const BIN_DIR_VARIABLE: &str = "GETVPN_BIN_DIR";
 
 /// System tools that a lab requires, each with its Debian package.
-const PROGRAMS: [(&str, &str); 4] = [
+const REQUIRED_TOOLS: [(&str, &str); 4] = [
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("setsid", "util-linux"),
@@ -27,7 +27,7 @@ const PROGRAMS: [(&str, &str); 4] = [
 const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
 
 #[derive(Debug, Clone)]
-pub struct Programs {
+pub struct LabBinaries {
     pub key_server: PathBuf,
     pub member: PathBuf,
     /// The `kubectl-getvpn` binary, which also runs the lab's multicast router.
@@ -37,7 +37,7 @@ pub struct Programs {
 /// Becomes root, checks the TUN device and the required tools, and locates the getvpn binaries.
 ///
 /// Fails with a one-line [`LabError::Environment`] that describes what is missing.
-pub fn check() -> Result<Programs, LabError> {
+pub fn check() -> Result<LabBinaries, LabError> {
     become_root()?;
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
         let remedy = match error.kind() {
@@ -52,17 +52,17 @@ pub fn check() -> Result<Programs, LabError> {
             "the lab needs {TUN_DEVICE}, which cannot be opened ({error}): {remedy}"
         )));
     }
-    for (program, package) in PROGRAMS {
-        if processes::find(program).is_none() {
+    for (program, package) in REQUIRED_TOOLS {
+        if processes::find_executable(program).is_none() {
             return Err(LabError::Environment(format!(
                 "the lab needs the program `{program}`: install it with `apt-get install {package}`"
             )));
         }
     }
-    Ok(Programs {
-        key_server: product_program("keyserver")?,
-        member: product_program("gm-sidecar")?,
-        plugin: product_program("kubectl-getvpn")?,
+    Ok(LabBinaries {
+        key_server: find_binary("keyserver")?,
+        member: find_binary("gm-sidecar")?,
+        plugin: find_binary("kubectl-getvpn")?,
     })
 }
 
@@ -78,10 +78,10 @@ pub fn become_root() -> Result<(), LabError> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let effective = effective.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    let lacking = CAPABILITIES
+    let missing = CAPABILITIES
         .iter()
         .find(|(number, _)| effective.is_some_and(|mask| mask >> number & 1 == 0));
-    lacking.map_or(Ok(()), |(_, name)| {
+    missing.map_or(Ok(()), |(_, name)| {
         Err(LabError::Environment(format!(
             "the lab needs the capability {name}, which root does not have here: run it outside of the container, or in one that is privileged"
         )))
@@ -90,11 +90,11 @@ pub fn become_root() -> Result<(), LabError> {
 
 /// Locates a getvpn binary in `GETVPN_BIN_DIR` if that is set, otherwise next to the current
 /// executable or on the `PATH`.
-fn product_program(name: &str) -> Result<PathBuf, LabError> {
-    let named = std::env::var_os(PROGRAM_DIRECTORY_VARIABLE);
-    let (directories, on_path) = match named {
+fn find_binary(name: &str) -> Result<PathBuf, LabError> {
+    let configured = std::env::var_os(BIN_DIR_VARIABLE);
+    let (directories, on_path) = match configured {
         Some(directory) => (vec![PathBuf::from(directory)], None),
-        None => (beside_running_program(), processes::find(name)),
+        None => (executable_directories(), processes::find_executable(name)),
     };
     directories
         .iter()
@@ -102,27 +102,27 @@ fn product_program(name: &str) -> Result<PathBuf, LabError> {
         .find(|candidate| candidate.is_file())
         .or(on_path)
         .ok_or_else(|| {
-            let looked = directories
+            let searched = directories
                 .iter()
                 .map(|directory| directory.display().to_string())
                 .collect::<Vec<_>>()
                 .join(" and ");
             LabError::Environment(format!(
-                "the program `{name}` is not in {looked}: install it from the files of a release, or build all programs with `cargo xtask build` and set {PROGRAM_DIRECTORY_VARIABLE} to their directory, `target/programs`"
+                "the program `{name}` is not in {searched}: install it from the files of a release, or build all programs with `cargo xtask build` and set {BIN_DIR_VARIABLE} to their directory, `target/programs`"
             ))
         })
 }
 
 /// Returns the current executable's directory and, for a test binary, the parent of `deps`.
-fn beside_running_program() -> Vec<PathBuf> {
-    let Ok(running) = std::env::current_exe() else {
+fn executable_directories() -> Vec<PathBuf> {
+    let Ok(executable) = std::env::current_exe() else {
         return Vec::new();
     };
-    let directory = running.parent().map(Path::to_path_buf);
-    let above = directory
+    let directory = executable.parent().map(Path::to_path_buf);
+    let parent = directory
         .as_deref()
         .filter(|directory| directory.ends_with("deps"))
         .and_then(Path::parent)
         .map(Path::to_path_buf);
-    directory.into_iter().chain(above).collect()
+    directory.into_iter().chain(parent).collect()
 }

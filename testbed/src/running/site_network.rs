@@ -4,12 +4,12 @@ use super::command::ip_batch;
 use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
-use super::network::{NODE_INTERFACE, NODE_SETTINGS, link_lines, settings};
+use super::network::{NODE_INTERFACE, NODE_SYSCTLS, link_ip_commands, set_sysctls};
 use super::site::{self, Gateway, Site};
 
 /// Sysctls for a gateway member: forwarding on, and reverse path filtering off to allow asymmetric
 /// routes.
-const GATEWAY_SETTINGS: [(&str, &str); 4] = [
+const GATEWAY_SYSCTLS: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
     ("ipv4/conf/all/rp_filter", "0"),
@@ -17,7 +17,7 @@ const GATEWAY_SETTINGS: [(&str, &str); 4] = [
 ];
 
 /// Sysctls for a site host: reverse path filtering off, because the host may have several gateways.
-const HOST_SETTINGS: [(&str, &str); 2] = [
+const HOST_SYSCTLS: [(&str, &str); 2] = [
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "0"),
 ];
@@ -33,40 +33,46 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     let namespaces: Vec<String> = sites.iter().map(|site| lab.namespace(&site.name)).collect();
     namespace::create(&namespaces)?;
     for (site, namespace) in sites.iter().zip(&namespaces) {
-        settings(namespace, &NODE_SETTINGS)?;
-        settings(namespace, &HOST_SETTINGS)?;
+        set_sysctls(namespace, &NODE_SYSCTLS)?;
+        set_sysctls(namespace, &HOST_SYSCTLS)?;
         ip_batch(Some(namespace), &["link set lo up".to_owned()])?;
         for gateway in &site.gateways {
-            settings(&lab.namespace(&gateway.member), &GATEWAY_SETTINGS)?;
+            set_sysctls(&lab.namespace(&gateway.member), &GATEWAY_SYSCTLS)?;
         }
     }
     for (site, namespace) in sites.iter().zip(&namespaces) {
-        ip_batch(Some(namespace), &site_lines(lab, site))?;
+        ip_batch(Some(namespace), &site_ip_commands(lab, site))?;
         for gateway in &site.gateways {
-            let lines = link_lines(&site.name, gateway.inner, prefix_lengths(site));
+            let lines = link_ip_commands(&site.name, gateway.inner, prefix_lengths(site));
             ip_batch(Some(&lab.namespace(&gateway.member)), &lines)?;
         }
     }
     for (site, namespace) in sites.iter().zip(&namespaces) {
-        let out = (1..).zip(&site.gateways).flat_map(|(metric, gateway)| {
+        let default_routes = (1..).zip(&site.gateways).flat_map(|(metric, gateway)| {
             let (ipv4, ipv6) = gateway.inner;
             [
                 format!("route add default via {ipv4} metric {metric}"),
                 format!("route add default via {ipv6} metric {metric}"),
             ]
         });
-        ip_batch(Some(namespace), &Vec::from_iter(out))?;
+        ip_batch(Some(namespace), &Vec::from_iter(default_routes))?;
     }
     // Assign increasing metrics, so that the first route to a site is preferred while its link is
     // up.
-    for (metric, way) in (1..).zip(site::ways(sites)) {
-        let namespace = way
-            .at
+    for (metric, route) in (1..).zip(site::routes(sites)) {
+        let namespace = route
+            .router
             .map_or_else(|| lab.core_namespace(), |member| lab.namespace(member));
-        let (ipv4, ipv6) = way.site.networks;
+        let (ipv4, ipv6) = route.site.networks;
         let lines = [
-            format!("route add {ipv4} via {} metric {metric}", way.by.ipv4),
-            format!("route add {ipv6} via {} metric {metric}", way.by.ipv6),
+            format!(
+                "route add {ipv4} via {} metric {metric}",
+                route.next_hop.ipv4
+            ),
+            format!(
+                "route add {ipv6} via {} metric {metric}",
+                route.next_hop.ipv6
+            ),
         ];
         ip_batch(Some(&namespace), &lines)?;
     }
@@ -75,19 +81,19 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
 
 /// Returns the `ip` commands that set up a site's links: a single veth pair, or a bridge with one
 /// veth pair per gateway.
-fn site_lines(lab: &LabName, site: &Site) -> Vec<String> {
+fn site_ip_commands(lab: &LabName, site: &Site) -> Vec<String> {
     let name = &site.name;
-    let cable = |own: &str, gateway: &Gateway| {
+    let add_veth = |own: &str, gateway: &Gateway| {
         let namespace = lab.namespace(&gateway.member);
         format!("link add {own} type veth peer name {name} netns {namespace}")
     };
     let mut lines = match site.gateways.as_slice() {
-        [only] => vec![cable(NODE_INTERFACE, only)],
+        [only] => vec![add_veth(NODE_INTERFACE, only)],
         several => {
             let mut lines = vec![format!("link add {NODE_INTERFACE} type bridge")];
             for gateway in several {
                 lines.extend([
-                    cable(&gateway.member, gateway),
+                    add_veth(&gateway.member, gateway),
                     format!("link set {} master {NODE_INTERFACE}", gateway.member),
                     format!("link set {} up", gateway.member),
                 ]);
@@ -96,7 +102,7 @@ fn site_lines(lab: &LabName, site: &Site) -> Vec<String> {
         }
     };
     let own = (site.addresses.ipv4, site.addresses.ipv6);
-    lines.extend(link_lines(NODE_INTERFACE, own, prefix_lengths(site)));
+    lines.extend(link_ip_commands(NODE_INTERFACE, own, prefix_lengths(site)));
     lines
 }
 

@@ -17,7 +17,7 @@ use super::name::{LabName, STATE_ROOT};
 use super::plan::Plan;
 
 /// Version of the state file format.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The role of a lab node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl Node {
             role,
             namespace: lab.namespace(name),
             addresses,
-            behind: plan.in_front_of(name),
+            behind: plan.gateways_for(name),
             identity: String::new(),
             bypass: Vec::new(),
             groups: Vec::new(),
@@ -169,7 +169,7 @@ impl Lab {
     /// Creates the state of a new lab without saving it.
     pub fn new(name: &LabName, source: PathBuf, groups: Vec<Group>, nodes: Vec<Node>) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             name: name.to_string(),
             source,
             members_wanted: None,
@@ -196,7 +196,7 @@ impl Lab {
         };
         let malformed = |error: serde_json::Error| LabError::file("read", &path)(error.into());
         let record: Value = serde_json::from_str(&text).map_err(malformed)?;
-        if record["format"] != FORMAT {
+        if record["format"] != FORMAT_VERSION {
             return Err(LabError::Environment(format!(
                 "lab `{name}` was started by another version of this program: remove it with `kubectl getvpn lab down --name {name}`"
             )));
@@ -232,9 +232,9 @@ impl Lab {
         let path = self.lab_name().state_file();
         let text = serde_json::to_string_pretty(self)
             .map_err(|error| LabError::file("write", &path)(error.into()))?;
-        let draft = path.with_extension("json.new");
-        write_private(&draft, text.as_bytes())?;
-        fs::rename(&draft, &path).map_err(LabError::file("write", &path))
+        let temp_path = path.with_extension("json.new");
+        write_private(&temp_path, text.as_bytes())?;
+        fs::rename(&temp_path, &path).map_err(LabError::file("write", &path))
     }
 
     /// Looks up a node by name. Fails with [`LabError::UnknownNode`], which lists the valid names.
@@ -262,14 +262,14 @@ impl Lab {
 
     /// Looks up a node or site host by name. Fails with [`LabError::UnknownNode`], which lists the
     /// valid names.
-    pub fn place(&self, name: &str) -> Result<&Node, LabError> {
+    pub fn node_or_host(&self, name: &str) -> Result<&Node, LabError> {
         let host = self.hosts.iter().find(|host| host.name == name);
         host.map_or_else(|| self.node(name), Ok)
     }
 
     /// Returns the core router's interface names, which are the names of its directly attached
     /// nodes.
-    pub fn on_core(&self) -> Vec<String> {
+    pub fn core_interfaces(&self) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|node| node.behind.is_empty());
         nodes.map(|node| node.name.clone()).collect()
     }

@@ -8,7 +8,7 @@ use crds::admin::error::ErrorCode;
 use crds::admin::status::{GroupStatus, ServerRole, ServerStatus};
 use nix::sys::signal::Signal;
 
-use processes::{ProcessRecord, inside};
+use processes::{ProcessRecord, netns_command};
 
 use super::admin::Admin;
 use super::control;
@@ -25,19 +25,19 @@ use super::provision::Provisioner;
 use super::resources::Resources;
 use super::site_network;
 use super::state::{Group, Lab, Node, NodeRole};
-use super::wait::{self, Look};
+use super::wait::{self, PollOutcome};
 
 /// Time allowed for the key servers to respond, and to elect a primary.
-const KEY_SERVER_LIMIT: Duration = Duration::from_secs(60);
+const KEY_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a policy to be accepted. The first policy also triggers generation of the
 /// signing key.
-const POLICY_LIMIT: Duration = Duration::from_secs(120);
+const POLICY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to push a policy.
-const PUSH_LIMIT: Duration = Duration::from_secs(60);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for all members to register.
-const MEMBER_LIMIT: Duration = Duration::from_secs(90);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for the multicast router to set up its tables.
-const ROUTER_LIMIT: Duration = Duration::from_secs(10);
+const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `lab up`.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError>
         progress.line(&format!("note  {note}"));
     }
     let plan = Plan::new(&resources, options.members)?;
-    let programs = preflight::check()?;
+    let binaries = preflight::check()?;
     let name = match &options.name {
         Some(name) => name.clone(),
         None => default_name(&plan)?,
@@ -73,7 +73,7 @@ pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError>
         });
     }
     Lab::claim(&name)?;
-    let result = build(&name, options, &plan, &programs, progress);
+    let result = build(&name, options, &plan, &binaries, progress);
     if result.is_err() {
         progress.failed();
         if options.keep {
@@ -92,7 +92,7 @@ fn default_name(plan: &Plan) -> Result<LabName, LabError> {
     let short: String = group
         .unwrap_or("lab")
         .chars()
-        .take(super::name::MAXIMUM_LENGTH)
+        .take(super::name::MAX_NAME_LEN)
         .collect();
     Ok(short.parse()?)
 }
@@ -101,11 +101,11 @@ fn build(
     name: &LabName,
     options: &UpOptions,
     plan: &Plan,
-    programs: &preflight::Programs,
+    binaries: &preflight::LabBinaries,
     progress: &mut Progress,
 ) -> Result<Lab, LabError> {
     progress.begin("secrets and certificates");
-    let (nodes, groups) = Provisioner::new(name, plan)?.write(programs)?;
+    let (nodes, groups) = Provisioner::new(name, plan)?.write(binaries)?;
     let file = options.files.first().cloned().unwrap_or_default();
     let source = match file.to_str() {
         Some("-") => file,
@@ -134,7 +134,7 @@ fn build(
     interrupt::check()?;
     site_network::build(name, &plan.sites)?;
     let namespaces = attachments.len() + plan.sites.len() + 1;
-    start_multicast_router(&mut lab, &programs.plugin)?;
+    start_multicast_router(&mut lab, &binaries.plugin)?;
     progress.done(&namespaces.to_string());
 
     start_all(&mut lab, NodeRole::KeyServer)?;
@@ -153,20 +153,20 @@ fn build(
 /// Starts or restarts the multicast router. Does nothing if the lab has more nodes than the
 /// kernel's multicast interface limit.
 pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(), LabError> {
-    let interfaces = lab.on_core();
-    if interfaces.len() > super::multicast_router::MAXIMUM_INTERFACES {
+    let interfaces = lab.core_interfaces();
+    if interfaces.len() > super::multicast_router::MAX_INTERFACES {
         return Ok(());
     }
     let directory = lab.lab_name().directory();
     let ready = directory.join("multicast-router.ready");
-    if let Some(earlier) = lab.multicast_router.take() {
-        earlier.signal(Signal::SIGKILL)?;
-        earlier.wait_gone(ROUTER_LIMIT)?;
+    if let Some(previous) = lab.multicast_router.take() {
+        previous.signal(Signal::SIGKILL)?;
+        previous.wait_for_exit(ROUTER_TIMEOUT)?;
         std::fs::remove_file(&ready).map_err(LabError::file("remove", &ready))?;
     }
     let log = directory.join("multicast-router.log");
     let core = lab.lab_name().core_namespace();
-    let mut router = inside(&core, plugin);
+    let mut router = netns_command(&core, plugin);
     router
         .args(["lab", "multicast-router", "--ready"])
         .arg(&ready)
@@ -174,15 +174,15 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     let process = ProcessRecord::start(&router, &log)?;
     lab.multicast_router = Some(process);
     lab.save()?;
-    wait::until("the multicast router", ROUTER_LIMIT, || {
+    wait::until("the multicast router", ROUTER_TIMEOUT, || {
         if ready.exists() {
-            return Ok(Look::Done(()));
+            return Ok(PollOutcome::Done(()));
         }
         if process.is_alive() {
-            return Ok(Look::NotYet("it is starting".to_owned()));
+            return Ok(PollOutcome::Pending("it is starting".to_owned()));
         }
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        Err(LabError::ProcessEnded {
+        Err(LabError::ProcessExited {
             node: "the multicast router".to_owned(),
             waiting_for: "it was starting".to_owned(),
             log: log.clone(),
@@ -192,8 +192,8 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
 }
 
 fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
-    let of_role = lab.nodes.iter_mut().filter(|node| node.role == role);
-    for node in of_role {
+    let matching = lab.nodes.iter_mut().filter(|node| node.role == role);
+    for node in matching {
         node_control::start(node)?;
     }
     lab.save()
@@ -203,21 +203,21 @@ fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
 /// `count_suffix`.
 ///
 /// `activity` appears in the error if a node exits, and `waiting_for` in the timeout error.
-fn wait_each(
+fn wait_for_nodes(
     all: &[&Node],
-    [waiting_for, doing, counted]: [&str; 3],
-    limit: Duration,
+    [waiting_for, activity, count_suffix]: [&str; 3],
+    timeout: Duration,
     progress: &mut Progress,
     ready: impl Fn(&Node) -> Result<(), String>,
 ) -> Result<(), LabError> {
     let mut waiting = all.to_vec();
-    let count = |waiting: usize| format!("{}/{}{counted}", all.len() - waiting, all.len());
-    wait::until(waiting_for, limit, || {
-        wait::all_running(all.iter().copied(), doing)?;
+    let count = |waiting: usize| format!("{}/{}{count_suffix}", all.len() - waiting, all.len());
+    wait::until(waiting_for, timeout, || {
+        wait::ensure_running(all.iter().copied(), activity)?;
         let mut last = None;
-        waiting.retain(|node| ready(node).map_err(|why| last = Some(why)).is_err());
+        waiting.retain(|node| ready(node).map_err(|reason| last = Some(reason)).is_err());
         progress.update(&count(waiting.len()));
-        Ok(last.map_or(Look::Done(()), Look::NotYet))
+        Ok(last.map_or(PollOutcome::Done(()), PollOutcome::Pending))
     })?;
     progress.done(&count(0));
     Ok(())
@@ -226,12 +226,12 @@ fn wait_each(
 fn wait_key_servers(lab: &Lab, admin: &Admin, progress: &mut Progress) -> Result<(), LabError> {
     progress.begin("key servers");
     let all: Vec<&Node> = lab.key_servers().collect();
-    let words = [
+    let labels = [
         "the key servers to respond",
         "the key servers were starting",
         "",
     ];
-    wait_each(&all, words, KEY_SERVER_LIMIT, progress, |node| {
+    wait_for_nodes(&all, labels, KEY_SERVER_TIMEOUT, progress, |node| {
         admin.status(node).map(drop).map_err(|it| it.to_string())
     })
 }
@@ -243,18 +243,20 @@ fn wait_primary(
     progress: &mut Progress,
 ) -> Result<(), LabError> {
     progress.begin("primary");
-    let servers = servers_of(lab, group);
-    let primary: ServerStatus = wait::until("a primary", KEY_SERVER_LIMIT, || {
-        wait::all_running(servers.iter().copied(), "a primary was being elected")?;
+    let servers = group_key_servers(lab, group);
+    let primary: ServerStatus = wait::until("a primary", KEY_SERVER_TIMEOUT, || {
+        wait::ensure_running(servers.iter().copied(), "a primary was being elected")?;
         let mut roles = Vec::new();
         for server in &servers {
             match admin.status(server) {
-                Ok(status) if status.role == ServerRole::Primary => return Ok(Look::Done(status)),
+                Ok(status) if status.role == ServerRole::Primary => {
+                    return Ok(PollOutcome::Done(status));
+                }
                 Ok(status) => roles.push(format!("{} is {:?}", server.name, status.role)),
                 Err(error) => roles.push(error.to_string()),
             }
         }
-        Ok(Look::NotYet(roles.join(", ")))
+        Ok(PollOutcome::Pending(roles.join(", ")))
     })?;
     progress.done(&format!("{} in term {}", primary.name, primary.term));
     if servers.len() == 2 {
@@ -274,19 +276,19 @@ pub(super) fn push_policy(
 ) -> Result<GroupStatus, LabError> {
     let policy = &group.policy;
     progress.begin(&format!("policy of {}", policy.name));
-    let servers = servers_of(lab, group);
-    let accepted = wait::until("the policy to be accepted", POLICY_LIMIT, || {
-        wait::all_running(servers.iter().copied(), "the policy was being committed")?;
-        let pushed = admin.attempt(&servers, PUSH_LIMIT, async |client| {
+    let servers = group_key_servers(lab, group);
+    let accepted = wait::until("the policy to be accepted", POLICY_TIMEOUT, || {
+        wait::ensure_running(servers.iter().copied(), "the policy was being committed")?;
+        let pushed = admin.try_call(&servers, PUSH_TIMEOUT, async |client| {
             client.put_group(policy).await
         })?;
         match pushed {
-            Ok(status) => Ok(Look::Done(status)),
-            Err(error) if is_refusal(&error) => Err(LabError::Admin {
+            Ok(status) => Ok(PollOutcome::Done(status)),
+            Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
                 node: group.key_servers.join(", "),
-                message: runtime::causes(&error),
+                message: runtime::error_chain(&error),
             }),
-            Err(error) => Ok(Look::NotYet(runtime::causes(&error))),
+            Err(error) => Ok(PollOutcome::Pending(runtime::error_chain(&error))),
         }
     })?;
     progress.done(&format!("accepted, revision {}", accepted.policy_revision));
@@ -303,18 +305,18 @@ fn wait_keys(
 ) -> Result<(), LabError> {
     let name = &group.policy.name;
     progress.begin(&format!("keys of {name}"));
-    let servers = servers_of(lab, group);
-    let keys = wait::until("the first keys", POLICY_LIMIT, || {
-        wait::all_running(servers.iter().copied(), "the keys were being generated")?;
-        let status = admin.attempt(&servers, PUSH_LIMIT, async |client| {
+    let servers = group_key_servers(lab, group);
+    let keys = wait::until("the first keys", POLICY_TIMEOUT, || {
+        wait::ensure_running(servers.iter().copied(), "the keys were being generated")?;
+        let status = admin.try_call(&servers, PUSH_TIMEOUT, async |client| {
             client.group(name).await
         })?;
         Ok(match status {
             Ok(status) if status.traffic_keys.is_empty() => {
-                Look::NotYet("the group has no traffic keys yet".to_owned())
+                PollOutcome::Pending("the group has no traffic keys yet".to_owned())
             }
-            Ok(status) => Look::Done(status.traffic_keys.len()),
-            Err(error) => Look::NotYet(runtime::causes(&error)),
+            Ok(status) => PollOutcome::Done(status.traffic_keys.len()),
+            Err(error) => PollOutcome::Pending(runtime::error_chain(&error)),
         })
     })?;
     progress.done(&format!("generated: {keys} traffic keys"));
@@ -322,7 +324,7 @@ fn wait_keys(
 }
 
 /// Returns whether retrying the request cannot succeed.
-fn is_refusal(error: &ClientError) -> bool {
+fn is_permanent_error(error: &ClientError) -> bool {
     let ClientError::Refused { body, .. } = error else {
         return matches!(error, ClientError::Answer { .. });
     };
@@ -332,7 +334,7 @@ fn is_refusal(error: &ClientError) -> bool {
     )
 }
 
-fn servers_of<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
+fn group_key_servers<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
     lab.key_servers()
         .filter(|node| group.key_servers.contains(&node.name))
         .collect()
@@ -341,12 +343,12 @@ fn servers_of<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
 fn wait_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {
     progress.begin("members");
     let all: Vec<&Node> = lab.members().collect();
-    let words = [
+    let labels = [
         "the members to register",
         "the members were registering",
         " registered",
     ];
-    wait_each(&all, words, MEMBER_LIMIT, progress, |node| {
-        control::ready(node).map_err(|why| format!("{}: {why}", node.name))
+    wait_for_nodes(&all, labels, REGISTRATION_TIMEOUT, progress, |node| {
+        control::check_ready(node).map_err(|reason| format!("{}: {reason}", node.name))
     })
 }

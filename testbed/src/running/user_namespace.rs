@@ -19,16 +19,16 @@ use processes::ProcessRecord;
 
 use super::down;
 use super::error::LabError;
-use super::wait::{self, Look};
+use super::wait::{self, PollOutcome};
 
 /// Timeout for the start and the exit of the process that holds the namespaces.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// File that the holder process creates once the namespaces are ready.
-const READY: &str = "/run/getvpn-lab.ready";
+const READY_FILE: &str = "/run/getvpn-lab.ready";
 
-static JOINED: OnceLock<Joined> = OnceLock::new();
+static JOINED: OnceLock<JoinedNamespaces> = OnceLock::new();
 
-struct Joined {
+struct JoinedNamespaces {
     directory: PathBuf,
     /// Open handle of `directory`, on which every running command holds a shared lock.
     lock: File,
@@ -49,8 +49,8 @@ pub(super) fn enter() -> Result<(), LabError> {
             return Err(error);
         }
     };
-    join(holder).map_err(|error| unavailable(&error.to_string()))?;
-    JOINED.get_or_init(|| Joined {
+    join(holder).map_err(|error| unavailable_error(&error.to_string()))?;
+    JOINED.get_or_init(|| JoinedNamespaces {
         directory,
         lock,
         holder,
@@ -67,10 +67,10 @@ pub fn is_entered() -> bool {
 /// the process exits.
 pub fn release() {
     let Some(joined) = JOINED.get() else { return };
-    if joined.lock.try_lock().is_ok() && down::remaining().is_empty() {
+    if joined.lock.try_lock().is_ok() && down::existing_labs().is_empty() {
         // Ignore cleanup errors, because the next command reuses any leftovers.
         let _ = joined.holder.signal(Signal::SIGKILL);
-        let _ = joined.holder.wait_gone(TIMEOUT);
+        let _ = joined.holder.wait_for_exit(HOLDER_TIMEOUT);
         let _ = fs::remove_dir_all(&joined.directory);
     }
 }
@@ -117,20 +117,20 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "--net", "sh", "-c"]);
     command.arg(format!(
-        "mount -t tmpfs -o mode=755 lab /run && : >{READY} && exec sleep infinity"
+        "mount -t tmpfs -o mode=755 lab /run && : >{READY_FILE} && exec sleep infinity"
     ));
     let holder = ProcessRecord::start(&command, &log)?;
     let record = serde_json::to_vec(&holder).map_err(io::Error::from);
     record
         .and_then(|record| fs::write(&path, record))
         .map_err(LabError::file("write", &path))?;
-    wait::until("the user namespace", TIMEOUT, || {
-        if Path::new(&format!("/proc/{}/root{READY}", holder.pid)).exists() {
-            Ok(Look::Done(holder))
+    wait::until("the user namespace", HOLDER_TIMEOUT, || {
+        if Path::new(&format!("/proc/{}/root{READY_FILE}", holder.pid)).exists() {
+            Ok(PollOutcome::Done(holder))
         } else if holder.is_alive() {
-            Ok(Look::NotYet("`unshare` is starting".to_owned()))
+            Ok(PollOutcome::Pending("`unshare` is starting".to_owned()))
         } else {
-            Err(unavailable(processes::tail_of(&log, 1).trim()))
+            Err(unavailable_error(processes::tail_file(&log, 1).trim()))
         }
     })
 }
@@ -158,13 +158,13 @@ fn join(holder: ProcessRecord) -> io::Result<()> {
     Ok(())
 }
 
-fn unavailable(cause: &str) -> LabError {
+fn unavailable_error(cause: &str) -> LabError {
     // Suggest the full executable path, because `sudo` searches only the system directories.
-    let this = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
+    let executable = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
     LabError::Environment(format!(
         "the lab needs root or a user namespace, and this user cannot create one ({cause}): run `sudo {}` with the same \
          arguments, or allow user namespaces with the sysctls user.max_user_namespaces=1000 and, where they exist, \
          kernel.unprivileged_userns_clone=1 and kernel.apparmor_restrict_unprivileged_userns=0",
-        this.display()
+        executable.display()
     ))
 }

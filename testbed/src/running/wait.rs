@@ -7,16 +7,16 @@ use super::interrupt;
 use super::state::Node;
 
 /// Interval between polls.
-const INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of log lines shown when a process exits unexpectedly.
 const LOG_LINES: usize = 15;
 
 /// The result of polling a condition once.
-pub enum Look<T> {
+pub enum PollOutcome<T> {
     Done(T),
     /// The condition is not met yet. Contains the observed state, for the timeout error.
-    NotYet(String),
+    Pending(String),
 }
 
 /// Calls `poll` repeatedly until it returns a value.
@@ -25,36 +25,36 @@ pub enum Look<T> {
 /// or with the error from `poll`.
 pub fn until<T>(
     waiting_for: &str,
-    limit: Duration,
-    mut look: impl FnMut() -> Result<Look<T>, LabError>,
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<PollOutcome<T>, LabError>,
 ) -> Result<T, LabError> {
     let start = Instant::now();
     loop {
         interrupt::check()?;
-        let seen = match look()? {
-            Look::Done(value) => return Ok(value),
-            Look::NotYet(seen) => seen,
+        let observed = match poll()? {
+            PollOutcome::Done(value) => return Ok(value),
+            PollOutcome::Pending(observed) => observed,
         };
-        if start.elapsed() >= limit {
+        if start.elapsed() >= timeout {
             return Err(LabError::Deadline {
                 waiting_for: waiting_for.to_owned(),
-                after: limit,
-                last: seen,
+                after: timeout,
+                last: observed,
             });
         }
-        std::thread::sleep(INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Checks that the processes of all `nodes` are running. Fails with [`LabError::ProcessExited`],
 /// which includes the tail of the node's log.
-pub fn all_running<'a>(
+pub fn ensure_running<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
     waiting_for: &str,
 ) -> Result<(), LabError> {
-    let ended = nodes.into_iter().find(|node| !node.is_running());
-    ended.map_or(Ok(()), |node| {
-        Err(LabError::ProcessEnded {
+    let exited = nodes.into_iter().find(|node| !node.is_running());
+    exited.map_or(Ok(()), |node| {
+        Err(LabError::ProcessExited {
             node: node.name.clone(),
             waiting_for: waiting_for.to_owned(),
             log: node.log.clone(),

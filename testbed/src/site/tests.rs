@@ -1,6 +1,6 @@
 use super::*;
 
-fn laid_out(annotations: &[(u16, &str)]) -> Result<Vec<Site>, String> {
+fn build_sites(annotations: &[(u16, &str)]) -> Result<Vec<Site>, String> {
     let names: Vec<String> = (1..=4).map(|number| format!("m-{number}")).collect();
     let mut nodes = vec![("ks-0", NodeAddresses::key_server(0))];
     nodes.extend(
@@ -8,21 +8,21 @@ fn laid_out(annotations: &[(u16, &str)]) -> Result<Vec<Site>, String> {
             .zip(&names)
             .map(|(number, name)| (name.as_str(), NodeAddresses::member(number))),
     );
-    let fronts: Vec<Front<'_>> = annotations
+    let specs: Vec<GatewaySpec<'_>> = annotations
         .iter()
-        .map(|(number, annotation)| Front {
+        .map(|(number, annotation)| GatewaySpec {
             member: &names[usize::from(*number) - 1],
             addresses: NodeAddresses::member(*number),
             annotation,
         })
         .collect();
-    sites(&fronts, &nodes).map_err(|error| error.to_string())
+    parse_sites(&specs, &nodes).map_err(|error| error.to_string())
 }
 
 #[test]
-fn a_network_that_two_members_name_lies_behind_both() {
-    let sites =
-        laid_out(&[(1, "paris=10.101.0.0/24"), (2, "paris=10.101.0.0/24, ks-0")]).expect("sites");
+fn site_listed_by_two_members_has_both_as_gateways() {
+    let sites = build_sites(&[(1, "paris=10.101.0.0/24"), (2, "paris=10.101.0.0/24, ks-0")])
+        .expect("sites");
     assert_eq!(sites.len(), 2);
     assert_eq!(sites[0].addresses.ipv4.to_string(), "10.101.0.10");
     assert_eq!(sites[0].addresses.ipv6.to_string(), "fd00:2:1::10");
@@ -39,33 +39,36 @@ fn a_network_that_two_members_name_lies_behind_both() {
 }
 
 #[test]
-fn a_site_behind_a_member_behind_another_is_reached_through_both() {
-    let sites = laid_out(&[(3, "m-4"), (4, "rome=10.104.0.0/24")]).expect("sites");
-    let ways: Vec<String> = ways(&sites)
+fn nested_site_is_routed_through_both_gateways() {
+    let sites = build_sites(&[(3, "m-4"), (4, "rome=10.104.0.0/24")]).expect("sites");
+    let descriptions: Vec<String> = routes(&sites)
         .iter()
-        .map(|way| {
+        .map(|route| {
             format!(
                 "{} at {} by {}",
-                way.site.name,
-                way.at.unwrap_or("core"),
-                way.by.ipv4
+                route.site.name,
+                route.router.unwrap_or("core"),
+                route.next_hop.ipv4
             )
         })
         .collect();
     assert_eq!(
-        ways,
+        descriptions,
         [
             "m-4 at core by 10.1.3.2",
             "rome at m-3 by 10.1.4.2",
             "rome at core by 10.1.3.2",
         ]
     );
-    assert_eq!(Vec::from_iter(behind(&sites, "rome")), ["m-3", "m-4"]);
-    assert!(behind(&sites, "m-3").is_empty());
+    assert_eq!(
+        Vec::from_iter(transitive_gateways(&sites, "rome")),
+        ["m-3", "m-4"]
+    );
+    assert!(transitive_gateways(&sites, "m-3").is_empty());
 }
 
 #[test]
-fn what_cannot_be_built_is_refused_with_what_to_write() {
+fn rejects_invalid_annotations_with_helpful_errors() {
     for (annotations, problem) in [
         (&[(1, "paris")][..], "`paris` is not a node of this lab"),
         (
@@ -86,7 +89,7 @@ fn what_cannot_be_built_is_refused_with_what_to_write() {
         ),
         (&[(1, "m-2"), (2, "m-1")], "is behind itself"),
     ] {
-        let error = laid_out(annotations).expect_err(problem);
+        let error = build_sites(annotations).expect_err(problem);
         assert!(error.contains(problem), "{error}");
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use e2e_cluster::kubectl;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use crate::{images, root, workspace};
 
@@ -14,7 +14,7 @@ const SYSTEM: &str = "getvpn-system";
 const RELEASE: &str = "getvpn";
 
 /// Loads the packed images into the nodes and installs the chart, or upgrades to them.
-pub(super) fn install(place: &Place) -> Result<()> {
+pub(super) fn install(place: &ClusterPaths) -> Result<()> {
     images::load_all(place)?;
     let operator = ["-n", SYSTEM, "get", "deployment", "getvpn-operator"];
     let installed = processes::run(kubectl::kubectl(place)?.args(operator)).is_ok();
@@ -39,7 +39,11 @@ pub(super) fn install(place: &Place) -> Result<()> {
 }
 
 /// Installs or upgrades a chart, with the values of one `--set`.
-pub(crate) fn install_chart(place: &Place, chart: &Path, values: Option<&str>) -> Result<()> {
+pub(crate) fn install_chart(
+    place: &ClusterPaths,
+    chart: &Path,
+    values: Option<&str>,
+) -> Result<()> {
     // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not
     // run.
     let namespace = format!(
@@ -50,7 +54,7 @@ pub(crate) fn install_chart(place: &Place, chart: &Path, values: Option<&str>) -
         &namespace,
     )?;
     println!("installing the chart");
-    let mut helm = Command::new(kubectl::helm(place)?);
+    let mut helm = Command::new(kubectl::helm_path(place)?);
     helm.arg("--kubeconfig").arg(place.kubeconfig());
     helm.args(["upgrade", "--install", RELEASE]).arg(chart);
     helm.args(["--namespace", SYSTEM, "--create-namespace"]);

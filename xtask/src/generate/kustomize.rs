@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use e2e_cluster::files::read_text;
 use e2e_cluster::kubectl;
-use e2e_cluster::paths::Place;
+use e2e_cluster::paths::ClusterPaths;
 
 use super::snapshot::Snapshot;
 
@@ -56,7 +56,7 @@ pub(crate) fn helm() -> Option<PathBuf> {
             .output()
             .is_ok_and(|output| output.status.success())
     };
-    let built = Place::from_environment().and_then(|place| kubectl::helm(&place));
+    let built = ClusterPaths::from_environment().and_then(|place| kubectl::helm_path(&place));
     std::iter::once(PathBuf::from("helm"))
         .chain(built.ok())
         .find(works)

@@ -42,9 +42,9 @@ impl Snapshot {
     /// A number that changes when a path or a content does (FNV-1a, 64 bits).
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-        let mut add = |octets: &[u8]| {
-            for octet in octets {
-                hash = (hash ^ u64::from(*octet)).wrapping_mul(0x0000_0100_0000_01b3);
+        let mut add = |bytes: &[u8]| {
+            for byte in bytes {
+                hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
             }
         };
         for (path, content) in &self.0 {

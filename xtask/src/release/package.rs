@@ -124,7 +124,7 @@ mod tests {
         std::fs::copy("/bin/true", place.path().join(recipe.name)).expect("a program");
         let build = Build {
             programs: place.path(),
-            system: &System::of(Architecture::own().expect("known")).expect("this machine"),
+            system: &System::of(Architecture::host().expect("known")).expect("this machine"),
             notices: "notices\n",
             tag: "1",
             source: None,

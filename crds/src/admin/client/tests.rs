@@ -1,6 +1,6 @@
 use super::*;
 
-fn any_tls() -> Arc<rustls::ClientConfig> {
+fn tls_config() -> Arc<rustls::ClientConfig> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -11,7 +11,7 @@ fn any_tls() -> Arc<rustls::ClientConfig> {
 }
 
 #[tokio::test]
-async fn a_key_server_that_never_answers_is_passed_over_before_anything_is_sent() {
+async fn skips_unresponsive_key_server_before_sending_request() {
     // The kernel completes the TCP handshake for this listener, but the TLS handshake never gets a
     // response.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
@@ -22,7 +22,7 @@ async fn a_key_server_that_never_answers_is_passed_over_before_anything_is_sent(
     let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     socket.bind(any_port).expect("bind");
     let closed = socket.local_addr().expect("address").to_string();
-    let client = Client::new(vec![silent, closed.clone()], any_tls())
+    let client = Client::new(vec![silent, closed.clone()], tls_config())
         .with_connect_timeout(Duration::from_millis(50));
     let error = client
         .evict(

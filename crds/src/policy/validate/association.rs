@@ -4,27 +4,27 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
-use super::{Findings, is_label};
+use super::{PolicyErrors, is_dns_label};
 use crate::policy::{
-    Action, AntiReplay, GroupPolicy, MOST_ENTRIES, MOST_RULES, Rule, SecurityAssociationPolicy,
+    Action, AntiReplay, GroupPolicy, MAX_ENTRIES, MAX_RULES, Rule, SecurityAssociationPolicy,
 };
 
 /// Maximum number of security associations per group.
-const MAXIMUM_SECURITY_ASSOCIATIONS: usize = 100;
+const MAX_SECURITY_ASSOCIATIONS: usize = 100;
 /// Maximum number of Permit rules per group.
-const MAXIMUM_PERMITS: usize = 100;
+const MAX_PERMIT_RULES: usize = 100;
 /// Maximum number of source or destination port ranges per rule.
-const MAXIMUM_PORT_RANGES: usize = 16;
+const MAX_PORT_RANGES: usize = 16;
 /// IP protocol numbers that have ports: TCP, UDP.
 const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];
 
-pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
+pub(super) fn validate_all(group: &GroupPolicy, errors: &mut PolicyErrors) {
     let associations = &group.security_associations;
-    if associations.is_empty() || associations.len() > MAXIMUM_SECURITY_ASSOCIATIONS {
-        findings.add(
+    if associations.is_empty() || associations.len() > MAX_SECURITY_ASSOCIATIONS {
+        errors.add(
             "securityAssociations",
             format!("{} entries", associations.len()),
-            format!("a group must have 1 to {MAXIMUM_SECURITY_ASSOCIATIONS} security associations"),
+            format!("a group must have 1 to {MAX_SECURITY_ASSOCIATIONS} security associations"),
             if associations.is_empty() {
                 "add a security association"
             } else {
@@ -36,7 +36,7 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
     for (index, association) in associations.iter().enumerate() {
         let field = format!("securityAssociations[{index}]");
         if !names.insert(&association.name) {
-            findings.add(
+            errors.add(
                 format!("{field}.name"),
                 &association.name,
                 "names must be unique in the group",
@@ -44,31 +44,31 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
             );
         }
         if !orders.insert(association.order) {
-            findings.add(
+            errors.add(
                 format!("{field}.order"),
                 association.order,
                 "orders must be unique in the group",
                 "choose an unused order",
             );
         }
-        validate_association(group, &field, association, findings);
+        validate_association(group, &field, association, errors);
     }
     let permits = group.rules().filter(|rule| rule.action == Action::Permit);
     let permits = permits.count();
-    if permits > MAXIMUM_PERMITS {
-        findings.add(
+    if permits > MAX_PERMIT_RULES {
+        errors.add(
             "securityAssociations",
             format!("{permits} permit rules"),
-            format!("a group may have at most {MAXIMUM_PERMITS} permit rules"),
+            format!("a group may have at most {MAX_PERMIT_RULES} permit rules"),
             "aggregate networks",
         );
     }
     let entries: usize = group.rules().map(Rule::entries).sum();
-    if entries > MOST_ENTRIES {
-        findings.add(
+    if entries > MAX_ENTRIES {
+        errors.add(
             "securityAssociations",
             format!("{entries} entries"),
-            format!("the rules may expand to at most {MOST_ENTRIES} entries (one per pair of port ranges)"),
+            format!("the rules may expand to at most {MAX_ENTRIES} entries (one per pair of port ranges)"),
             "use fewer port ranges",
         );
     }
@@ -78,18 +78,18 @@ fn validate_association(
     group: &GroupPolicy,
     field: &str,
     association: &SecurityAssociationPolicy,
-    findings: &mut Findings,
+    errors: &mut PolicyErrors,
 ) {
-    if !is_label(&association.name, 63) {
-        findings.add(
+    if !is_dns_label(&association.name, 63) {
+        errors.add(
             format!("{field}.name"),
             &association.name,
             "it must start with a letter and contain at most 63 lower-case letters, digits and '-'",
             "rename the security association",
         );
     }
-    findings.range(&format!("{field}.order"), association.order, 1, 10_000);
-    findings.range(
+    errors.check_range(&format!("{field}.order"), association.order, 1, 10_000);
+    errors.check_range(
         &format!("{field}.lifetimeMs"),
         association.lifetime_ms,
         2_000,
@@ -97,7 +97,7 @@ fn validate_association(
     );
     let delays = u64::from(group.activation_delay_ms) + u64::from(group.deactivation_delay_ms);
     if association.lifetime_ms <= delays {
-        findings.add(
+        errors.add(
                 format!("{field}.lifetimeMs"),
                 association.lifetime_ms,
                 format!("a key must live longer than activationDelayMs plus deactivationDelayMs ({delays} ms)"),
@@ -106,7 +106,7 @@ fn validate_association(
     }
     let lead = u64::from(group.rekey.lead_time_seconds).saturating_mul(1_000);
     if group.prestaged_keys == 0 && association.lifetime_ms <= delays.saturating_add(lead) {
-        findings.add(
+        errors.add(
                 format!("{field}.lifetimeMs"),
                 association.lifetime_ms,
                 format!("without pre-staged keys the lifetime must be longer than the delays plus rekey.leadTimeSeconds ({} ms)", delays.saturating_add(lead)),
@@ -114,18 +114,18 @@ fn validate_association(
             );
     }
     if let AntiReplay::TimeBased { window_ms } = association.anti_replay {
-        findings.range(
+        errors.check_range(
             &format!("{field}.antiReplay.TimeBased.windowMs"),
             window_ms,
             1,
             100_000,
         );
     }
-    if association.rules.is_empty() || association.rules.len() > MOST_RULES {
-        findings.add(
+    if association.rules.is_empty() || association.rules.len() > MAX_RULES {
+        errors.add(
             format!("{field}.rules"),
             format!("{} rules", association.rules.len()),
-            format!("a security association must have 1 to {MOST_RULES} rules"),
+            format!("a security association must have 1 to {MAX_RULES} rules"),
             "add a rule, or split the security association",
         );
     } else if association
@@ -133,7 +133,7 @@ fn validate_association(
         .iter()
         .all(|rule| rule.action == Action::Deny)
     {
-        findings.add(
+        errors.add(
             format!("{field}.rules"),
             "only Deny",
             "at least one rule must be Permit",
@@ -144,21 +144,21 @@ fn validate_association(
     for (index, rule) in association.rules.iter().enumerate() {
         let field = format!("{field}.rules[{index}]");
         if !names.insert(&rule.name) {
-            findings.add(
+            errors.add(
                 format!("{field}.name"),
                 &rule.name,
                 "rule names must be unique",
                 "rename one of the rules",
             );
         }
-        validate_rule(&field, rule, findings);
+        validate_rule(&field, rule, errors);
     }
 }
 
-fn validate_rule(field: &str, rule: &Rule, findings: &mut Findings) {
+fn validate_rule(field: &str, rule: &Rule, errors: &mut PolicyErrors) {
     for (end, network) in [("source", rule.source), ("destination", rule.destination)] {
         if network != network.trunc() {
-            findings.add(
+            errors.add(
                 format!("{field}.{end}"),
                 network,
                 "it must be a CIDR without host bits",
@@ -167,7 +167,7 @@ fn validate_rule(field: &str, rule: &Rule, findings: &mut Findings) {
         }
     }
     if matches!(rule.source, IpNet::V4(_)) != matches!(rule.destination, IpNet::V4(_)) {
-        findings.add(
+        errors.add(
             format!("{field}.destination"),
             rule.destination,
             format!(
@@ -188,24 +188,24 @@ fn validate_rule(field: &str, rule: &Rule, findings: &mut Findings) {
             continue;
         }
         if !has_ports {
-            findings.add(
+            errors.add(
                 format!("{field}.{end}"),
                 format!("{} ranges", ports.len()),
                 "ports may be set only when protocol is 6 (TCP) or 17 (UDP)",
                 "set the protocol or remove the ports",
             );
         }
-        if ports.len() > MAXIMUM_PORT_RANGES {
-            findings.add(
+        if ports.len() > MAX_PORT_RANGES {
+            errors.add(
                 format!("{field}.{end}"),
                 format!("{} ranges", ports.len()),
-                format!("at most {MAXIMUM_PORT_RANGES} ranges"),
+                format!("at most {MAX_PORT_RANGES} ranges"),
                 "merge port ranges",
             );
         }
         for (low, high) in ports {
             if low > high {
-                findings.add(
+                errors.add(
                     format!("{field}.{end}"),
                     format!("{low}-{high}"),
                     "the first port of a range must not exceed the last",

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::Findings;
+use super::PolicyErrors;
 use crate::policy::{
     Action, AntiReplay, Encapsulation, EspEncryption, GroupPolicy, RekeyTransport, Rule,
     SecurityAssociationPolicy, SignatureAlgorithm,
@@ -10,10 +10,10 @@ use crate::policy::{
 
 /// Validates that a group with GDOI enabled uses only features that GDOI supports, and that only
 /// GDOI-only groups use AES-CBC.
-pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
+pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     for (index, association) in group.security_associations.iter().enumerate() {
         if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
-            findings.add(
+            errors.add(
                 format!("securityAssociations[{index}].encryption"),
                 format!("{:?}", association.encryption),
                 "AES-CBC is supported only for routers, so the group must be GDOI-only",
@@ -24,8 +24,8 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
     if group.registration.gdoi.is_none() {
         return;
     }
-    let mut refuse = |field: String, value: String, rule: &str, remedy: &str| {
-        findings.add(
+    let mut reject = |field: String, value: String, rule: &str, remedy: &str| {
+        errors.add(
             field,
             value,
             format!("with registration.gdoi {rule}"),
@@ -33,7 +33,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
         );
     };
     if group.prestaged_keys > 0 {
-        refuse(
+        reject(
             "prestagedKeys".to_owned(),
             group.prestaged_keys.to_string(),
             "keys cannot be pre-staged, because routers would use them immediately",
@@ -41,7 +41,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
         );
     }
     if group.rekey.signature != SignatureAlgorithm::RsaPss3072 {
-        refuse(
+        reject(
             "rekey.signature".to_owned(),
             "Ed25519".to_owned(),
             "rekeys must be signed with RSA",
@@ -51,7 +51,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
     for (index, association) in group.security_associations.iter().enumerate() {
         let field = |name: &str| format!("securityAssociations[{index}].{name}");
         if association.encryption == EspEncryption::ChaCha20Poly1305 {
-            refuse(
+            reject(
                 field("encryption"),
                 "ChaCha20Poly1305".to_owned(),
                 "the cipher must be supported by routers",
@@ -59,7 +59,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             );
         }
         if association.encapsulation != Encapsulation::Raw {
-            refuse(
+            reject(
                 field("encapsulation"),
                 "Udp".to_owned(),
                 "ESP cannot be UDP-encapsulated, because routers send native ESP",
@@ -67,17 +67,17 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             );
         }
         if matches!(association.anti_replay, AntiReplay::TimeBased { .. }) {
-            refuse(
+            reject(
                 field("antiReplay"),
                 "TimeBased".to_owned(),
                 "time-based anti-replay is not supported",
                 "use Counter or Disabled",
             );
         }
-        if let Some(what) = unspeakable(association, &group.rekey.transport) {
-            refuse(
+        if let Some(feature) = unsupported_rule_feature(association, &group.rekey.transport) {
+            reject(
                 field("rules"),
-                what.to_owned(),
+                feature.to_owned(),
                 "a security association may have only one Permit rule per IP family and no Deny rule, and each side must match one port or all ports",
                 "create one security association per Permit rule, and configure Deny rules on the routers",
             );
@@ -87,27 +87,30 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
 
 /// Describes the first feature of the association's rules that GDOI cannot express, if any. A GDOI
 /// policy has only one source and one destination.
-fn unspeakable(
+fn unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {
     // Routers never encrypt rekeys, so a Deny rule for the rekey address can be ignored.
-    let of_rekeys = |rule: &Rule| match transport {
+    let exempts_rekeys = |rule: &Rule| match transport {
         RekeyTransport::Unicast => false,
         RekeyTransport::Multicast { address, .. } => {
             rule.action == Action::Deny && rule.destination == IpNet::from(*address)
         }
     };
-    let rules = association.rules.iter().filter(|rule| !of_rekeys(rule));
+    let rules = association
+        .rules
+        .iter()
+        .filter(|rule| !exempts_rekeys(rule));
     let rules: Vec<&Rule> = rules.collect();
     let ports = |ports: &[(u16, u16)]| {
         ports.len() > 1 || ports.iter().any(|(lowest, highest)| lowest != highest)
     };
-    let of_ipv4 = rules.iter().filter(|rule| rule.source.addr().is_ipv4());
-    let of_ipv4 = of_ipv4.count();
+    let ipv4_rules = rules.iter().filter(|rule| rule.source.addr().is_ipv4());
+    let ipv4_rules = ipv4_rules.count();
     if rules.iter().any(|rule| rule.action == Action::Deny) {
         Some("with a Deny rule")
-    } else if of_ipv4 > 1 || rules.len() - of_ipv4 > 1 {
+    } else if ipv4_rules > 1 || rules.len() - ipv4_rules > 1 {
         Some("with several Permit rules")
     } else {
         let mut rules = rules.iter();

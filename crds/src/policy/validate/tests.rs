@@ -18,7 +18,7 @@ fn policy() -> GroupPolicy {
 
 /// Applies `change` to a valid policy and returns the resulting validation error. Panics unless
 /// there is exactly one.
-fn complaint(change: impl FnOnce(&mut GroupPolicy)) -> String {
+fn validation_error(change: impl FnOnce(&mut GroupPolicy)) -> String {
     let mut policy = policy();
     change(&mut policy);
     let errors = policy.validate().expect_err("the policy should be invalid");
@@ -27,52 +27,52 @@ fn complaint(change: impl FnOnce(&mut GroupPolicy)) -> String {
 }
 
 #[test]
-fn a_policy_needs_little_and_its_defaults_are_valid() {
+fn minimal_policy_has_valid_defaults() {
     assert_eq!(policy().validate(), Ok(()));
     assert_eq!(policy().prestaged_keys, 1);
     assert_eq!(policy().sender_id_bits, 24);
 }
 
 #[test]
-fn each_broken_rule_names_field_value_rule_and_remedy() {
+fn errors_include_field_value_constraint_and_remedy() {
     assert_eq!(
-        complaint(|policy| policy.name = "Branch".to_owned()),
+        validation_error(|policy| policy.name = "Branch".to_owned()),
         "name is Branch: it must start with a letter and contain at most 49 lower-case letters, \
          digits and '-'; rename the group"
     );
     assert_eq!(
-        complaint(|policy| policy.group_id = u32::MAX),
+        validation_error(|policy| policy.group_id = u32::MAX),
         "groupId is 4294967295: it must be between 0 and 2147483647; set it in that range"
     );
     assert_eq!(
-        complaint(|policy| policy.sender_id_bits = 20),
+        validation_error(|policy| policy.sender_id_bits = 20),
         "senderIdBits is 20: it must be 8, 12, 16, 24 or 32; use 24 unless third-party members need fewer"
     );
     assert_eq!(
-        complaint(|policy| policy.deactivation_delay_ms = 1_000),
+        validation_error(|policy| policy.deactivation_delay_ms = 1_000),
         "deactivationDelayMs is 1000: old keys may not be removed before new ones are used \
          (activationDelayMs 5000); raise it above activationDelayMs"
     );
     assert_eq!(
-        complaint(|policy| policy.rekey.kek_lifetime_seconds = 3_000),
+        validation_error(|policy| policy.rekey.kek_lifetime_seconds = 3_000),
         "rekey.kekLifetimeSeconds is 3000: the key encryption key must live at least as long as the longest \
          traffic key (3600000 ms); raise it, or lower the lifetimes of the security associations"
     );
     assert_eq!(
-        complaint(|policy| policy.security_associations[0].rules[0].source =
+        validation_error(|policy| policy.security_associations[0].rules[0].source =
             "10.0.0.1/8".parse().expect("CIDR")),
         "securityAssociations[0].rules[0].source is 10.0.0.1/8: it must be a CIDR without host bits; \
          write 10.0.0.0/8"
     );
     assert_eq!(
-        complaint(
+        validation_error(
             |policy| policy.security_associations[0].rules[0].destination_ports = vec![(80, 90)]
         ),
         "securityAssociations[0].rules[0].destinationPorts is 1 ranges: ports may be set only when protocol is \
          6 (TCP) or 17 (UDP); set the protocol or remove the ports"
     );
     assert_eq!(
-        complaint(|policy| policy.security_associations.clear()),
+        validation_error(|policy| policy.security_associations.clear()),
         "securityAssociations is 0 entries: a group must have 1 to 100 security associations; add a security association"
     );
 }
@@ -80,7 +80,7 @@ fn each_broken_rule_names_field_value_rule_and_remedy() {
 #[test]
 fn families_ports_names_and_multicast_addresses_are_checked() {
     let rule = |change: fn(&mut crate::policy::Rule)| {
-        complaint(|policy| change(&mut policy.security_associations[0].rules[0]))
+        validation_error(|policy| change(&mut policy.security_associations[0].rules[0]))
     };
     assert!(
         rule(|rule| rule.destination = "fd00::/16".parse().expect("CIDR"))
@@ -91,12 +91,12 @@ fn families_ports_names_and_multicast_addresses_are_checked() {
         rule.source_ports = vec![(9, 1)];
     });
     assert!(swapped.contains("9-1"), "{swapped}");
-    let twice = complaint(|policy| {
+    let duplicate = validation_error(|policy| {
         let mut second = policy.security_associations[0].clone();
         second.order = 200;
         policy.security_associations.push(second);
     });
-    assert!(twice.contains("names must be unique"), "{twice}");
+    assert!(duplicate.contains("names must be unique"), "{duplicate}");
     for address in ["10.0.0.1", "224.0.0.5", "fd00::1"] {
         let address = address.parse().expect("an address");
         let transport = RekeyTransport::Multicast {
@@ -106,21 +106,21 @@ fn families_ports_names_and_multicast_addresses_are_checked() {
             interface: None,
         };
         assert!(
-            complaint(|policy| policy.rekey.transport = transport)
+            validation_error(|policy| policy.rekey.transport = transport)
                 .contains("routable multicast address")
         );
     }
-    let clear = complaint(|policy| {
+    let deny_only = validation_error(|policy| {
         policy.security_associations[0].rules[0].action = crate::policy::Action::Deny
     });
     assert!(
-        clear.contains("at least one rule must be Permit"),
-        "{clear}"
+        deny_only.contains("at least one rule must be Permit"),
+        "{deny_only}"
     );
 }
 
 #[test]
-fn unknown_fields_are_refused() {
+fn rejects_unknown_fields() {
     let text = r#"{"name": "a", "groupId": 1, "securityAssociations": [], "lifetime": 3}"#;
     let error = serde_json::from_str::<GroupPolicy>(text).expect_err("an unknown field");
     assert!(
@@ -130,7 +130,7 @@ fn unknown_fields_are_refused() {
 }
 
 #[test]
-fn a_policy_survives_json() {
+fn policy_round_trips_through_json() {
     let mut policy = policy();
     policy.rekey.transport = RekeyTransport::Multicast {
         address: "239.1.2.3".parse().expect("an address"),
@@ -152,7 +152,7 @@ fn a_policy_survives_json() {
 }
 
 #[test]
-fn a_group_that_admits_routers_says_only_what_they_understand() {
+fn gdoi_group_rejects_features_that_gdoi_lacks() {
     type Change = fn(&mut GroupPolicy);
     let policy = |change: Change| {
         let mut policy = policy();
@@ -192,32 +192,32 @@ fn a_group_that_admits_routers_says_only_what_they_understand() {
             (rule.protocol, rule.source_ports) = (Some(17), vec![(80, 90)]);
         }),
     ];
-    for (what, change) in cases {
-        let errors = policy(change).validate().expect_err(what);
+    for (expected, change) in cases {
+        let errors = policy(change).validate().expect_err(expected);
         assert_eq!(errors.len(), 1, "{errors:?}");
-        assert!(errors[0].to_string().contains(what), "{}", errors[0]);
+        assert!(errors[0].to_string().contains(expected), "{}", errors[0]);
     }
 }
 
 #[test]
-fn cbc_is_for_groups_that_admit_nothing_but_gdoi() {
+fn cbc_requires_gdoi_only_group() {
     let mut policy = policy();
     policy.prestaged_keys = 0;
     policy.security_associations[0].encapsulation = Encapsulation::Raw;
     policy.security_associations[0].encryption = EspEncryption::Aes256CbcSha1;
     for gdoi in [None, Some(GdoiPolicy::default())] {
         policy.registration.gdoi = gdoi;
-        let refused = complaint(|it| *it = policy.clone());
-        assert!(refused.contains("mode to Only"), "{refused}");
+        let error = validation_error(|it| *it = policy.clone());
+        assert!(error.contains("mode to Only"), "{error}");
     }
     policy.registration.proposals.clear();
     assert_eq!(policy.validate(), Ok(()));
-    let refused = complaint(|it| it.registration.proposals.clear());
-    assert!(refused.contains("0 proposals"), "{refused}");
+    let error = validation_error(|it| it.registration.proposals.clear());
+    assert!(error.contains("0 proposals"), "{error}");
 }
 
 #[test]
-fn a_policy_without_gdoi_does_not_mention_it() {
+fn omits_gdoi_from_json_when_disabled() {
     let text = serde_json::to_string(&policy()).expect("JSON");
     assert!(!text.contains("gdoi"), "{text}");
     let text = text.replace("\"withoutQuorum\"", "\"gdoi\":{},\"withoutQuorum\"");

@@ -191,9 +191,15 @@ impl GetVpnGroupSpec {
     /// Returns whether members use their certificate subject as their IKE identity. With pre-shared
     /// keys, members always use their host name, regardless of `identity`.
     #[must_use]
-    pub fn goes_by_subject(&self) -> bool {
+    pub fn uses_subject_identity(&self) -> bool {
         self.identity == Identity::DistinguishedName
             && self.authentication.mode == AuthenticationMode::Certificate
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `uses_subject_identity`")]
+    pub fn goes_by_subject(&self) -> bool {
+        self.uses_subject_identity()
     }
 }
 

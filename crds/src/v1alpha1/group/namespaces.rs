@@ -10,7 +10,7 @@ use super::super::pod_flow::LabelSelector;
 
 /// CEL rule that requires valid namespace names. The names become identity patterns in the group's
 /// policy, where `*` would match everything.
-const NAMES: (&str, &str) = (
+const VALID_NAMESPACE_NAMES: (&str, &str) = (
     "self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))",
     "must be names of namespaces; to allow all, set `from` to 'All'",
 );
@@ -32,7 +32,7 @@ pub struct AllowedNamespaces {
     /// Names of allowed namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
-    #[x_kube(merge_strategy = ListMerge::Set, validation = NAMES)]
+    #[x_kube(merge_strategy = ListMerge::Set, validation = VALID_NAMESPACE_NAMES)]
     pub names: Option<Vec<String>>,
     /// Selects allowed namespaces by label. Any user who can label a namespace can then add it to
     /// the group.

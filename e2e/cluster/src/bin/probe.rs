@@ -33,33 +33,37 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 /// Response timeout. A busy host can stall for seconds, and TCP retransmissions add further delay.
-const ANSWER: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum delay that the sender makes up for with a burst. A longer stall shifts the send schedule
 /// instead, because a larger burst would overflow the socket buffers.
-const LATE: Duration = Duration::from_millis(100);
+const MAX_CATCH_UP: Duration = Duration::from_millis(100);
 /// File that a test creates to stop a stream early.
-const ENOUGH: &str = "/tmp/enough";
+const STOP_FILE: &str = "/tmp/enough";
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let outcome = match words.as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let outcome = match args.as_slice() {
         ["resolve", name] => resolve(name),
         ["resolve-rate", name, seconds] => resolve_rate(name, seconds),
         ["udp-serve", port] => udp_serve(port),
-        ["udp-stream", to, rate, seconds] => udp_stream(to, rate, seconds, "100"),
-        ["udp-stream", to, rate, seconds, size] => udp_stream(to, rate, seconds, size),
+        ["udp-stream", destination, rate, seconds] => udp_stream(destination, rate, seconds, "100"),
+        ["udp-stream", destination, rate, seconds, size] => {
+            udp_stream(destination, rate, seconds, size)
+        }
         ["multicast-count", group, port, count] => multicast_count(group, port, count),
-        ["multicast-stream", to, rate, seconds] => multicast_stream(to, rate, seconds),
+        ["multicast-stream", destination, rate, seconds] => {
+            multicast_stream(destination, rate, seconds)
+        }
         ["tcp-serve", port] => tcp_serve(port),
-        ["tcp-get", to, count] => tcp_get(to, count),
+        ["tcp-get", destination, count] => tcp_get(destination, count),
         _ => Err(io::Error::other(
             "usage: probe resolve NAME | resolve-rate NAME SECONDS | udp-serve PORT | udp-stream HOST:PORT RATE SECONDS [SIZE] | multicast-count GROUP PORT COUNT | multicast-stream GROUP:PORT RATE SECONDS | tcp-serve PORT | tcp-get HOST:PORT COUNT",
         )),
     };
     match outcome {
-        Ok(answer) => {
-            println!("{answer}");
+        Ok(report) => {
+            println!("{report}");
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -69,18 +73,18 @@ fn main() -> ExitCode {
     }
 }
 
-fn number<Number: std::str::FromStr>(text: &str) -> io::Result<Number> {
+fn parse_arg<Number: std::str::FromStr>(text: &str) -> io::Result<Number> {
     text.parse()
         .map_err(|_| io::Error::other(format!("`{text}` is malformed or out of range")))
 }
 
-fn address_of(place: &str) -> io::Result<SocketAddr> {
-    let first = place.to_socket_addrs()?.next();
+fn resolve_socket_addr(host_port: &str) -> io::Result<SocketAddr> {
+    let first = host_port.to_socket_addrs()?.next();
     first.ok_or_else(|| io::Error::other("no address"))
 }
 
 /// Parses the sequence number at the start of `datagram`.
-fn index_of(datagram: &[u8]) -> Option<u64> {
+fn parse_sequence_number(datagram: &[u8]) -> Option<u64> {
     datagram.first_chunk().copied().map(u64::from_be_bytes)
 }
 
@@ -95,7 +99,7 @@ fn resolve(name: &str) -> io::Result<Value> {
 }
 
 fn resolve_rate(name: &str, seconds: &str) -> io::Result<Value> {
-    let seconds: f64 = number(seconds)?;
+    let seconds: f64 = parse_arg(seconds)?;
     let (mut count, mut failed) = (0_u64, 0_u64);
     let start = Instant::now();
     while start.elapsed().as_secs_f64() < seconds {
@@ -107,46 +111,51 @@ fn resolve_rate(name: &str, seconds: &str) -> io::Result<Value> {
 }
 
 fn udp_serve(port: &str) -> io::Result<Value> {
-    let socket = UdpSocket::bind(("::", number::<u16>(port)?))
-        .or_else(|_| UdpSocket::bind(("0.0.0.0", number::<u16>(port)?)))?;
-    let mut room = [0u8; 65_536];
+    let socket = UdpSocket::bind(("::", parse_arg::<u16>(port)?))
+        .or_else(|_| UdpSocket::bind(("0.0.0.0", parse_arg::<u16>(port)?)))?;
+    let mut buffer = [0u8; 65_536];
     loop {
-        let (length, from) = socket.recv_from(&mut room)?;
+        let (length, from) = socket.recv_from(&mut buffer)?;
         // Ignore send errors, so that an error from an earlier datagram to a closed port does not
         // stop the server.
-        let _ = socket.send_to(room.get(..length).unwrap_or_default(), from);
+        let _ = socket.send_to(buffer.get(..length).unwrap_or_default(), from);
     }
 }
 
-fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Value> {
-    let (rate, seconds, size): (u32, f64, usize) = (number(rate)?, number(seconds)?, number(size)?);
-    let to = address_of(to)?;
-    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+fn udp_stream(destination: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Value> {
+    let (rate, seconds, size): (u32, f64, usize) =
+        (parse_arg(rate)?, parse_arg(seconds)?, parse_arg(size)?);
+    let destination = resolve_socket_addr(destination)?;
+    let any = if destination.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
     let socket = UdpSocket::bind(any)?;
-    socket.connect(to)?;
+    socket.connect(destination)?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
     let planned = (f64::from(rate) * seconds) as u64;
     // The number of datagrams actually sent is lower than planned if the stop file appears.
     let total = AtomicU64::new(planned);
-    let ended = OnceLock::new();
+    let finished_at = OnceLock::new();
     let receiver = socket.try_clone()?;
     let mut start = Instant::now();
-    let (arrived, longest) = std::thread::scope(|scope| -> io::Result<(u64, Duration)> {
-        let receiving = scope.spawn(|| receive(&receiver, &total, &ended));
+    let (received, max_gap) = std::thread::scope(|scope| -> io::Result<(u64, Duration)> {
+        let receiving = scope.spawn(|| receive_echoes(&receiver, &total, &finished_at));
         let mut datagram = vec![0u8; size.max(8)];
         for index in 0..planned {
-            if index.is_multiple_of(u64::from(rate)) && Path::new(ENOUGH).exists() {
+            if index.is_multiple_of(u64::from(rate)) && Path::new(STOP_FILE).exists() {
                 total.store(index, Ordering::Relaxed);
                 break;
             }
             let due = start + Duration::from_secs_f64(index as f64 / f64::from(rate));
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            start += due.elapsed().saturating_sub(LATE);
+            start += due.elapsed().saturating_sub(MAX_CATCH_UP);
             datagram[..8].copy_from_slice(&index.to_be_bytes());
             // A failed send is counted as a lost packet.
             let _ = socket.send(&datagram);
         }
-        ended.get_or_init(Instant::now);
+        finished_at.get_or_init(Instant::now);
         receiving
             .join()
             .map_err(|_| io::Error::other("the receiver panicked"))
@@ -154,91 +163,96 @@ fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Val
     let total = total.into_inner();
     Ok(json!({
         "sent": total,
-        "received": arrived,
-        "lost": total.saturating_sub(arrived),
-        "longestGapMilliseconds": longest.as_millis() as u64,
+        "received": received,
+        "lost": total.saturating_sub(received),
+        "longestGapMilliseconds": max_gap.as_millis() as u64,
     }))
 }
 
 /// Receives echoes and returns the number of distinct datagrams and the longest gap between them.
 ///
 /// Once the sender has set `finished_at`, gives up after `RESPONSE_TIMEOUT` without an echo.
-fn receive(socket: &UdpSocket, total: &AtomicU64, ended: &OnceLock<Instant>) -> (u64, Duration) {
+fn receive_echoes(
+    socket: &UdpSocket,
+    total: &AtomicU64,
+    finished_at: &OnceLock<Instant>,
+) -> (u64, Duration) {
     let mut seen = vec![false; usize::try_from(total.load(Ordering::Relaxed)).unwrap_or(0)];
-    let (mut arrived, mut longest, mut last) = (0, Duration::ZERO, Instant::now());
-    let waits = |last: Instant| {
-        ended
+    let (mut received, mut max_gap, mut last) = (0, Duration::ZERO, Instant::now());
+    let keep_waiting = |last: Instant| {
+        finished_at
             .get()
-            .is_none_or(|ended| last.max(*ended).elapsed() < ANSWER)
+            .is_none_or(|finished_at| last.max(*finished_at).elapsed() < RESPONSE_TIMEOUT)
     };
-    let mut room = [0u8; 65_536];
-    while arrived < total.load(Ordering::Relaxed) && waits(last) {
-        let Ok(length) = socket.recv(&mut room) else {
+    let mut buffer = [0u8; 65_536];
+    while received < total.load(Ordering::Relaxed) && keep_waiting(last) {
+        let Ok(length) = socket.recv(&mut buffer) else {
             continue;
         };
-        let index = index_of(&room[..length]).and_then(|index| usize::try_from(index).ok());
+        let index =
+            parse_sequence_number(&buffer[..length]).and_then(|index| usize::try_from(index).ok());
         if let Some(slot) = index.and_then(|index| seen.get_mut(index))
             && !std::mem::replace(slot, true)
         {
-            arrived += 1;
-            longest = longest.max(last.elapsed());
+            received += 1;
+            max_gap = max_gap.max(last.elapsed());
             last = Instant::now();
         }
     }
-    (arrived, longest)
+    (received, max_gap)
 }
 
 fn multicast_count(group: &str, port: &str, count: &str) -> io::Result<Value> {
-    let (group, count): (std::net::Ipv4Addr, usize) = (number(group)?, number(count)?);
-    let socket = UdpSocket::bind(("0.0.0.0", number::<u16>(port)?))?;
+    let (group, count): (std::net::Ipv4Addr, usize) = (parse_arg(group)?, parse_arg(count)?);
+    let socket = UdpSocket::bind(("0.0.0.0", parse_arg::<u16>(port)?))?;
     socket.join_multicast_v4(&group, &std::net::Ipv4Addr::UNSPECIFIED)?;
-    let (mut seen, mut repeated) = (std::collections::BTreeSet::new(), 0_u64);
-    let mut room = [0u8; 2048];
+    let (mut seen, mut duplicates) = (std::collections::BTreeSet::new(), 0_u64);
+    let mut buffer = [0u8; 2048];
     while seen.len() < count {
-        let (length, _) = socket.recv_from(&mut room)?;
-        if let Some(index) = index_of(&room[..length])
+        let (length, _) = socket.recv_from(&mut buffer)?;
+        if let Some(index) = parse_sequence_number(&buffer[..length])
             && !seen.insert(index)
         {
-            repeated += 1;
+            duplicates += 1;
         }
     }
-    Ok(json!({"different": seen.len(), "repeated": repeated}))
+    Ok(json!({"different": seen.len(), "repeated": duplicates}))
 }
 
-fn multicast_stream(to: &str, rate: &str, seconds: &str) -> io::Result<Value> {
-    let (rate, seconds): (u32, f64) = (number(rate)?, number(seconds)?);
-    let to: SocketAddr = number(to)?;
+fn multicast_stream(destination: &str, rate: &str, seconds: &str) -> io::Result<Value> {
+    let (rate, seconds): (u32, f64) = (parse_arg(rate)?, parse_arg(seconds)?);
+    let destination: SocketAddr = parse_arg(destination)?;
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     let planned = (f64::from(rate) * seconds) as u64;
-    let (start, mut total, mut refused) = (Instant::now(), planned, 0_u64);
+    let (start, mut total, mut send_errors) = (Instant::now(), planned, 0_u64);
     for index in 0..planned {
-        if index.is_multiple_of(u64::from(rate)) && Path::new(ENOUGH).exists() {
+        if index.is_multiple_of(u64::from(rate)) && Path::new(STOP_FILE).exists() {
             total = index;
             break;
         }
         let due = start + Duration::from_secs_f64(index as f64 / f64::from(rate));
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        refused += u64::from(socket.send_to(&index.to_be_bytes(), to).is_err());
+        send_errors += u64::from(socket.send_to(&index.to_be_bytes(), destination).is_err());
     }
-    Ok(json!({"sent": total, "refused": refused}))
+    Ok(json!({"sent": total, "refused": send_errors}))
 }
 
 fn tcp_serve(port: &str) -> io::Result<Value> {
-    let port = number::<u16>(port)?;
+    let port = parse_arg::<u16>(port)?;
     let listener =
         TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port)))?;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     for connection in listener.incoming() {
         let host = host.trim().to_owned();
         if let Ok(stream) = connection {
-            std::thread::spawn(move || answer(&stream, &host));
+            std::thread::spawn(move || handle_connection(&stream, &host));
         }
     }
     Ok(Value::Null)
 }
 
-fn answer(stream: &TcpStream, host: &str) -> io::Result<()> {
-    stream.set_read_timeout(Some(ANSWER))?;
+fn handle_connection(stream: &TcpStream, host: &str) -> io::Result<()> {
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
     while reader.read_line(&mut line)? > 2 {
@@ -254,14 +268,14 @@ fn answer(stream: &TcpStream, host: &str) -> io::Result<()> {
     )
 }
 
-fn tcp_get(to: &str, count: &str) -> io::Result<Value> {
-    let count: u64 = number(count)?;
+fn tcp_get(destination: &str, count: &str) -> io::Result<Value> {
+    let count: u64 = parse_arg(count)?;
     let mut failed = Vec::new();
     let mut hosts = std::collections::BTreeMap::<String, u64>::new();
     let start = Instant::now();
     for index in 0..count {
-        match get(to) {
-            Ok(body) => *hosts.entry(host_of(&body)).or_default() += 1,
+        match http_get(destination) {
+            Ok(body) => *hosts.entry(parse_host(&body)).or_default() += 1,
             Err(error) => failed.push(format!("{index}: {error}")),
         }
     }
@@ -274,10 +288,11 @@ fn tcp_get(to: &str, count: &str) -> io::Result<Value> {
     }))
 }
 
-fn get(to: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address_of(to)?, ANSWER)?;
-    stream.set_read_timeout(Some(ANSWER))?;
-    write!(stream, "GET / HTTP/1.0\r\nHost: {to}\r\n\r\n")?;
+fn http_get(destination: &str) -> io::Result<String> {
+    let mut stream =
+        TcpStream::connect_timeout(&resolve_socket_addr(destination)?, RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    write!(stream, "GET / HTTP/1.0\r\nHost: {destination}\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     match text.split_once("\r\n\r\n") {
@@ -286,7 +301,7 @@ fn get(to: &str) -> io::Result<String> {
     }
 }
 
-fn host_of(body: &str) -> String {
+fn parse_host(body: &str) -> String {
     serde_json::from_str::<Value>(body)
         .ok()
         .and_then(|value| value.get("host")?.as_str().map(str::to_owned))

@@ -6,34 +6,34 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use crds::enrolment::{
-    GroupReport, MOST_WAIT_SECONDS, MemberReport, WATCH, WatchAnswer, WatchRequest,
+    GroupReport, MAX_WAIT_SECONDS, MemberReport, WATCH, WatchRequest, WatchResponse,
 };
 use crds::feed::{Flow, IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Report, Request, Response, encode};
-use crds::node_member::{CHANGES, Changes, Running};
+use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
-use gm_sidecar::pod::OnNode;
-use gm_sidecar::pod::operator::Operator;
+use gm_sidecar::pod::NodePlacement;
+use gm_sidecar::pod::operator::OperatorClient;
 use runtime::json_lines::{self, Outgoing, Sender};
 use tempfile::TempDir;
-use testbed::namespace::inside;
+use testbed::namespace::run_in;
 use tokio::task::JoinSet;
 
-use super::objects::{Pod, Population};
-use crate::cluster::{Cluster, NODES, SYSTEM};
+use super::objects::{SimulatedCluster, SimulatedPod};
+use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE};
 
 /// The interval between a member's flow reports. Member startup is also spread over this period.
-const INTERVAL: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a member's long poll for a new configuration.
-const POLL_TIMEOUT: Duration = Duration::from_secs(MOST_WAIT_SECONDS as u64);
+const POLL_TIMEOUT: Duration = Duration::from_secs(MAX_WAIT_SECONDS as u64);
 
 /// The running simulated agents, indexed by node. All agents stop if any request fails.
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
 
 impl Agents {
     /// Notifies the operator that a pod's member has started or stopped.
-    pub(super) fn announce(&self, pod: &Pod, runs: bool) -> Result<()> {
-        let request = if runs {
-            join(pod, false)
+    pub(super) fn announce(&self, pod: &SimulatedPod, running: bool) -> Result<()> {
+        let request = if running {
+            join_request(pod, false)
         } else {
             Request::Leave(pod.name.uid.clone())
         };
@@ -44,7 +44,7 @@ impl Agents {
     }
 }
 
-fn join(pod: &Pod, confirmed: bool) -> Request {
+fn join_request(pod: &SimulatedPod, confirmed: bool) -> Request {
     Request::Join(Join {
         pod: pod.name.uid.clone(),
         addresses: vec![pod.address.into()],
@@ -54,8 +54,13 @@ fn join(pod: &Pod, confirmed: bool) -> Request {
 
 /// Starts the agents in the network namespace of a real node. Returns once their members have
 /// started and reached a steady state.
-pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents> {
-    let files = cluster.json(&["-n", SYSTEM, "configmap", crds::pod::ENROLMENT_CONFIG_MAP])?;
+pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<Agents> {
+    let files = cluster.json(&[
+        "-n",
+        OPERATOR_NAMESPACE,
+        "configmap",
+        crds::pod::ENROLMENT_CONFIG_MAP,
+    ])?;
     let executor = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -72,9 +77,11 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
                 text.as_str().unwrap_or_default(),
             )?;
         }
-        let (operator, (sender, outgoing)) =
-            (Operator::for_agent(directory.path()), json_lines::channel());
-        let mut running = Running::default();
+        let (operator, (sender, outgoing)) = (
+            OperatorClient::for_agent(directory.path()),
+            json_lines::channel(),
+        );
+        let mut running = RunningPods::default();
         let _entered = executor.enter();
         for (index, pod) in population
             .pods
@@ -82,9 +89,9 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
             .enumerate()
             .filter(|(_, it)| it.node == node)
         {
-            sender.try_send(encode(&join(pod, true)))?;
+            sender.try_send(encode(&join_request(pod, true)))?;
             running.pods.push(pod.name.clone());
-            let delay = INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
+            let delay = REPORT_INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
             tasks.spawn(poll_configuration(operator.clone(), pod.clone(), delay));
             tasks.spawn(report_flows(sender.clone(), pod.name.uid.clone(), delay));
         }
@@ -92,22 +99,24 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
         tasks.spawn(follow_feed(operator, sender.clone(), outgoing));
         agents.push((sender, directory));
     }
-    let network = e2e_cluster::netns::of(&cluster.place, NODES[0]);
+    let network = e2e_cluster::netns::name_for(&cluster.paths, NODES[0]);
     // This directory is removed at the end of the run. If it still exists when a task exits, the
     // exit was unexpected.
     let files = agents[0].1.path().to_owned();
     std::thread::spawn(move || {
-        let ended = inside(&network, || Ok(executor.block_on(tasks.join_next())));
+        let ended = run_in(&network, || Ok(executor.block_on(tasks.join_next())));
         if files.exists() {
             eprintln!("the agents have stopped: {ended:?}");
         }
     });
-    std::thread::sleep(2 * INTERVAL);
+    std::thread::sleep(2 * REPORT_INTERVAL);
     Ok(Agents(agents))
 }
 
-async fn follow_feed(operator: Operator, sender: Sender, outgoing: Outgoing) -> Result<()> {
-    let stream = operator.subscribe(&format!("{SYSTEM}/cluster")).await?;
+async fn follow_feed(operator: OperatorClient, sender: Sender, outgoing: Outgoing) -> Result<()> {
+    let stream = operator
+        .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"))
+        .await?;
     let acknowledge = |response| match response {
         Response::Admitted { .. } => Ok(()),
         _ => sender
@@ -142,18 +151,22 @@ async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()
     tokio::time::sleep(delay).await;
     loop {
         sender.try_send(line.clone())?;
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 
-async fn poll_node(operator: Operator, running: Running) -> Result<()> {
+async fn poll_node(operator: OperatorClient, running: RunningPods) -> Result<()> {
     loop {
-        let _: Option<Changes> = operator.post(CHANGES, &running, INTERVAL).await?;
+        let _: Option<Changes> = operator.post(CHANGES, &running, REPORT_INTERVAL).await?;
     }
 }
 
-async fn poll_configuration(operator: Operator, pod: Pod, delay: Duration) -> Result<()> {
-    let operator = operator.on_node(Some(OnNode {
+async fn poll_configuration(
+    operator: OperatorClient,
+    pod: SimulatedPod,
+    delay: Duration,
+) -> Result<()> {
+    let operator = operator.on_behalf_of(Some(NodePlacement {
         pod: pod.name,
         addresses: pod.address.to_string(),
     }));
@@ -170,17 +183,17 @@ async fn poll_configuration(operator: Operator, pod: Pod, delay: Duration) -> Re
         revision: String::new(),
         // Stagger the first long polls, so that requests are spread out as in a long-running
         // cluster.
-        wait_seconds: 1 + delay.subsec_millis() * MOST_WAIT_SECONDS / 1000,
+        wait_seconds: 1 + delay.subsec_millis() * MAX_WAIT_SECONDS / 1000,
         report,
     };
     tokio::time::sleep(delay).await;
     loop {
-        if let Some(WatchAnswer { revision, .. }) =
+        if let Some(WatchResponse { revision, .. }) =
             operator.post(WATCH, &request, POLL_TIMEOUT).await?
         {
             request.revision = revision;
         } else {
-            request.wait_seconds = MOST_WAIT_SECONDS;
+            request.wait_seconds = MAX_WAIT_SECONDS;
         }
     }
 }

@@ -12,7 +12,7 @@ use kube::core::Request;
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
-use crate::cluster::{SYSTEM, TOOLS};
+use crate::cluster::{OPERATOR_NAMESPACE, TOOLS_IMAGE};
 
 pub(super) const PODS_PER_NAMESPACE: u32 = 50;
 const PODS_PER_SERVICE: u32 = 10;
@@ -20,7 +20,7 @@ const PODS_PER_NODE: u32 = 100;
 pub(super) const PARALLEL_REQUESTS: usize = 8;
 
 #[derive(Clone)]
-pub(super) struct Pod {
+pub(super) struct SimulatedPod {
     pub(super) name: PodName,
     pub(super) address: Ipv4Addr,
     pub(super) node: usize,
@@ -28,44 +28,44 @@ pub(super) struct Pod {
     number: u32,
 }
 
-pub(super) struct Population {
-    pub(super) pods: Vec<Pod>,
+pub(super) struct SimulatedCluster {
+    pub(super) pods: Vec<SimulatedPod>,
     /// The service account token of each node's agent.
     pub(super) tokens: Vec<String>,
 }
 
-impl Population {
+impl SimulatedCluster {
     pub(super) async fn create(client: &Client, namespaces: u32) -> Result<Self> {
         let nodes = (namespaces * PODS_PER_NAMESPACE).div_ceil(PODS_PER_NODE);
         let tokens = stream::iter(0..nodes).map(|number| create_node(client, number));
         let tokens = tokens.buffered(PARALLEL_REQUESTS).try_collect().await?;
         let pods = stream::iter(0..namespaces).map(|number| fill_namespace(client, number, nodes));
-        let mut pods: Vec<Pod> = pods.buffered(PARALLEL_REQUESTS).try_concat().await?;
+        let mut pods: Vec<SimulatedPod> = pods.buffered(PARALLEL_REQUESTS).try_concat().await?;
         // Interleave the pods so that consecutive pods are in different namespaces.
         pods.sort_by_key(|pod| pod.number);
         Ok(Self { pods, tokens })
     }
 
-    pub(super) fn pod(&self, number: u32) -> &Pod {
+    pub(super) fn pod(&self, number: u32) -> &SimulatedPod {
         &self.pods[number as usize % self.pods.len()]
     }
 }
 
-impl Pod {
+impl SimulatedPod {
     /// Changes the pod's phase and its endpoint, as the kubelet and the EndpointSlice controller
     /// would.
-    pub(super) async fn set_running(&self, client: &Client, runs: bool) -> Result<()> {
+    pub(super) async fn set_running(&self, client: &Client, running: bool) -> Result<()> {
         let PodName {
             namespace, name, ..
         } = &self.name;
-        let phase = if runs { "Running" } else { "Succeeded" };
+        let phase = if running { "Running" } else { "Succeeded" };
         set_status(client, namespace, name, json!({ "phase": phase })).await?;
         let (service, index) = (
             self.number / PODS_PER_SERVICE,
             self.number % PODS_PER_SERVICE,
         );
-        let patch = json!([{ "op": "replace", "path": format!("/endpoints/{index}/conditions/ready"), "value": runs }]);
-        let mut request = slices(namespace).patch(
+        let patch = json!([{ "op": "replace", "path": format!("/endpoints/{index}/conditions/ready"), "value": running }]);
+        let mut request = endpoint_slice_api(namespace).patch(
             &format!("app-{service}"),
             &PatchParams::default(),
             &Patch::Merge(patch),
@@ -78,11 +78,11 @@ impl Pod {
     }
 }
 
-fn core(namespace: &str, resource: &str) -> Request {
+fn core_api(namespace: &str, resource: &str) -> Request {
     Request::new(format!("/api/v1/namespaces/{namespace}/{resource}"))
 }
 
-fn slices(namespace: &str) -> Request {
+fn endpoint_slice_api(namespace: &str) -> Request {
     Request::new(format!(
         "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
     ))
@@ -123,7 +123,7 @@ async fn create(client: &Client, collection: Request, object: Value) -> Result<V
 
 async fn set_status(client: &Client, namespace: &str, pod: &str, status: Value) -> Result<()> {
     let patch = Patch::Merge(json!({ "status": status }));
-    let request = core(namespace, "pods").patch_subresource(
+    let request = core_api(namespace, "pods").patch_subresource(
         "status",
         pod,
         &PatchParams::default(),
@@ -133,7 +133,7 @@ async fn set_status(client: &Client, namespace: &str, pod: &str, status: Value) 
     Ok(())
 }
 
-pub(super) async fn protected_namespace(client: &Client, name: &str) -> Result<Value> {
+pub(super) async fn create_protected_namespace(client: &Client, name: &str) -> Result<Value> {
     let object =
         json!({ "metadata": { "name": name, "labels": { "getvpn.dev/injection": "protect" } } });
     create(client, Request::new("/api/v1/namespaces"), object).await
@@ -147,7 +147,9 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     create(client, Request::new("/api/v1/nodes"), node).await?;
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
     let agent = retry(async || {
-        let pods: Value = client.request(core(SYSTEM, "pods").list(&on_node)?).await?;
+        let pods: Value = client
+            .request(core_api(OPERATOR_NAMESPACE, "pods").list(&on_node)?)
+            .await?;
         Ok(pods["items"][0]["metadata"]["name"]
             .as_str()
             .context("the node has no agent")?
@@ -156,12 +158,12 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     .await?;
     let running = json!({ "name": "agent", "ready": true, "state": { "running": {} } });
     let status = json!({ "phase": "Running", "podIP": format!("198.19.0.{}", number + 1), "containerStatuses": [running] });
-    set_status(client, SYSTEM, &agent, status).await?;
+    set_status(client, OPERATOR_NAMESPACE, &agent, status).await?;
     let bound = json!({ "apiVersion": "v1", "kind": "Pod", "name": agent });
     let body = serde_json::to_vec(
         &json!({ "spec": { "audiences": [crds::pod::TOKEN_AUDIENCE], "boundObjectRef": bound } }),
     )?;
-    let request = core(SYSTEM, "serviceaccounts").create_subresource(
+    let request = core_api(OPERATOR_NAMESPACE, "serviceaccounts").create_subresource(
         "token",
         SERVICE_ACCOUNT,
         &PostParams::default(),
@@ -174,20 +176,20 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
         .to_owned())
 }
 
-async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<Pod>> {
+async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<SimulatedPod>> {
     let namespace = format!("load-{index}");
-    protected_namespace(client, &namespace).await?;
+    create_protected_namespace(client, &namespace).await?;
     let mut pods = Vec::new();
     for number in 0..PODS_PER_NAMESPACE {
         let (name, node) = (format!("pod-{number}"), (index + number) % nodes);
         let spec = json!({
             "nodeName": format!("load-{node}"),
             "tolerations": [{ "operator": "Exists" }],
-            "containers": [{ "name": "main", "image": TOOLS }],
+            "containers": [{ "name": "main", "image": TOOLS_IMAGE }],
         });
         let object = create(
             client,
-            core(&namespace, "pods"),
+            core_api(&namespace, "pods"),
             json!({ "metadata": { "name": name }, "spec": spec }),
         )
         .await?;
@@ -213,7 +215,7 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<P
             name,
             uid,
         };
-        pods.push(Pod {
+        pods.push(SimulatedPod {
             name,
             address,
             node: node as usize,
@@ -235,14 +237,14 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<P
         );
         create(
             client,
-            core(&namespace, "services"),
+            core_api(&namespace, "services"),
             json!({ "metadata": metadata, "spec": { "ports": ports } }),
         )
         .await?;
-        let endpoint = |pod: &Pod| json!({ "addresses": [pod.address], "nodeName": format!("load-{}", pod.node), "conditions": { "ready": true } });
+        let endpoint = |pod: &SimulatedPod| json!({ "addresses": [pod.address], "nodeName": format!("load-{}", pod.node), "conditions": { "ready": true } });
         let endpoints = Vec::from_iter(pods.iter().map(endpoint));
         let slice = json!({ "metadata": metadata, "addressType": "IPv4", "ports": ports, "endpoints": endpoints });
-        create(client, slices(&namespace), slice).await?;
+        create(client, endpoint_slice_api(&namespace), slice).await?;
     }
     Ok(pods)
 }

@@ -9,43 +9,48 @@ use anyhow::{Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
-use super::{members, resources};
+use super::{groups_manifest, members_manifest};
 
 /// Prints the CPU time for reading increasing numbers of objects and for importing increasingly
 /// long ACLs.
-pub(super) fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
+pub(super) fn run(bin_dir: &Path, mut print_row: impl FnMut(&str)) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("file");
-    let program = programs.join("kubectl-getvpn");
-    let used = |text: &str, arguments: &[&str]| -> Result<String> {
+    let binary = bin_dir.join("kubectl-getvpn");
+    let cpu_time = |text: &str, arguments: &[&str]| -> Result<String> {
         std::fs::write(&file, text)?;
-        let mut command = Command::new(&program);
+        let mut command = Command::new(&binary);
         command.args(arguments).arg(&file).stdout(Stdio::null());
-        let before = processor_of_children()?;
+        let before = children_cpu_time()?;
         let status = command.stderr(Stdio::null()).status()?;
         ensure!(
             status.success(),
             "`kubectl-getvpn {}`: {status}",
             arguments.join(" ")
         );
-        let used = processor_of_children()? - before;
-        Ok(format!("{:.2}", used.as_secs_f64()))
+        let cpu_time = children_cpu_time()? - before;
+        Ok(format!("{:.2}", cpu_time.as_secs_f64()))
     };
-    show("\n| command | processor time, s |\n|---|---|");
+    print_row("\n| command | processor time, s |\n|---|---|");
     for count in [10, 100, 1_000, 5_000] {
         let explain = ["explain", "10.1.1.1", "10.2.2.2", "-f"];
-        let used = used(&(resources(1, 1) + &members("g-0", count)), &explain)?;
-        show(&format!("| `explain`, {count} objects | {used} |"));
+        let cpu_time = cpu_time(
+            &(groups_manifest(1, 1) + &members_manifest("g-0", count)),
+            &explain,
+        )?;
+        print_row(&format!("| `explain`, {count} objects | {cpu_time} |"));
     }
     for count in [20, 200, 2_000, 200_000] {
-        let used = used(&access_list(count), &["import", "cisco-ios"])?;
-        show(&format!("| `import cisco-ios`, {count} lines | {used} |"));
+        let cpu_time = cpu_time(&access_list(count), &["import", "cisco-ios"])?;
+        print_row(&format!(
+            "| `import cisco-ios`, {count} lines | {cpu_time} |"
+        ));
     }
     Ok(())
 }
 
 /// Returns the total CPU time of this process's exited children.
-fn processor_of_children() -> Result<Duration> {
+fn children_cpu_time() -> Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let used = usage.user_time() + usage.system_time();
     Ok(Duration::from_micros(

@@ -3,64 +3,70 @@
 use crds::member_config::FailureMode;
 use keyserver_core::server::Role;
 
-use super::{PLANTED, World};
-use crate::sim::audit::Broken;
+use super::{BUG_ACTIVATION_DELAY, World};
+use crate::sim::audit::CheckFailure;
 use crate::sim::faults::Fault;
-use crate::sim::injected_bug::Plant;
+use crate::sim::injected_bug::InjectedBug;
 
 impl World {
     /// Activates the injected bug, if any, once the activation delay has passed.
-    pub(super) fn plant(&mut self) -> Result<(), Broken> {
-        let Some(plant) = self.plant.filter(|_| self.now >= self.start + PLANTED) else {
+    pub(super) fn inject_bug(&mut self) -> Result<(), CheckFailure> {
+        let Some(bug) = self
+            .bug
+            .filter(|_| self.now >= self.start + BUG_ACTIVATION_DELAY)
+        else {
             return Ok(());
         };
-        match plant {
-            Plant::EvictedKeepsKeys => return self.feed_evicted(),
-            Plant::LosingMember | Plant::WideDeny | Plant::WireBeforeCommit => {}
-            _ if self.planted => {}
-            Plant::RestoredMember | Plant::StoppedClock | Plant::SharedSenderId => {
+        match bug {
+            InjectedBug::EvictedKeepsKeys => return self.leak_keys_to_evicted(),
+            InjectedBug::LosingMember | InjectedBug::WideDeny | InjectedBug::WireBeforeCommit => {}
+            _ if self.bug_activated => {}
+            InjectedBug::RestoredMember
+            | InjectedBug::StoppedClock
+            | InjectedBug::SharedSenderId => {
                 let with_keys: Vec<usize> = (0..self.sites.len())
-                    .filter(|site| self.sites[*site].acts(self.now))
+                    .filter(|site| self.sites[*site].is_running(self.now))
                     .filter(|site| self.sites[*site].sealing_spi(self.now).is_some())
                     .collect();
-                let [one, other, ..] = with_keys.as_slice() else {
+                let [target, other, ..] = with_keys.as_slice() else {
                     return Ok(());
                 };
-                self.planted = true;
-                match plant {
-                    Plant::RestoredMember => self.sites[*one].restore_copy(),
-                    Plant::StoppedClock => self.sites[*one].stuck_at = Some(self.now),
+                self.bug_activated = true;
+                match bug {
+                    InjectedBug::RestoredMember => self.sites[*target].restore_snapshot(),
+                    InjectedBug::StoppedClock => self.sites[*target].stuck_at = Some(self.now),
                     _ => {
                         let plane = self.sites[*other].member.data_plane();
-                        self.sites[*one].install_plane(&plane);
-                        let life = self.sites[*one].life;
-                        self.audit.installed(*one, life, &plane)?;
+                        self.sites[*target].install_plane(&plane);
+                        let incarnation = self.sites[*target].incarnation;
+                        self.checker
+                            .check_installed_keys(*target, incarnation, &plane)?;
                     }
                 }
             }
-            Plant::DeafMember => {
-                self.planted = true;
-                self.sites[0].deaf = true;
+            InjectedBug::DeafMember => {
+                self.bug_activated = true;
+                self.sites[0].control_plane_blocked = true;
             }
-            Plant::OpenMember => {
-                self.planted = true;
+            InjectedBug::OpenMember => {
+                self.bug_activated = true;
                 self.sites[0].restart(FailureMode::FailOpen, self.now);
             }
-            Plant::TwoPrimaries | Plant::RepeatedMessageId => {
+            InjectedBug::TwoPrimaries | InjectedBug::RepeatedMessageId => {
                 let leader = self.consensus.leader;
-                let other = (0..self.servers.len()).find(|one| {
-                    Some(*one) != leader
-                        && self.servers[*one].acts(self.now)
-                        && self.servers[*one].applied > 0
+                let other = (0..self.servers.len()).find(|target| {
+                    Some(*target) != leader
+                        && self.servers[*target].is_running(self.now)
+                        && self.servers[*target].applied > 0
                 });
                 if let (Some(_), Some(other)) = (leader, other) {
-                    self.planted = true;
-                    self.alone = Some(other);
-                    self.servers[other].tell(self.now, Role::Primary, 0, &mut self.entropy);
+                    self.bug_activated = true;
+                    self.split_brain_server = Some(other);
+                    self.servers[other].set_role(self.now, Role::Primary, 0, &mut self.entropy);
                 }
             }
-            Plant::RolledBackDisk => {
-                self.planted = true;
+            InjectedBug::RolledBackDisk => {
+                self.bug_activated = true;
                 self.restore(0, self.servers.len());
             }
         }
@@ -68,25 +74,26 @@ impl World {
     }
 
     /// Simulates leaking another member's keys to an evicted member.
-    fn feed_evicted(&mut self) -> Result<(), Broken> {
-        if !self.planted {
+    fn leak_keys_to_evicted(&mut self) -> Result<(), CheckFailure> {
+        if !self.bug_activated {
             let before = self.evicted.len();
-            self.fault(Fault::Evict(0));
-            self.planted = self.evicted.len() > before;
+            self.inject_fault(Fault::Evict(0));
+            self.bug_activated = self.evicted.len() > before;
         }
         let Some(mut plane) = self.last_plane.take() else {
             return Ok(());
         };
-        let mut asked = self.evicted.iter().copied();
-        let Some(evicted) = asked.find(|site| self.audit.is_evicted(*site)) else {
+        let mut requested = self.evicted.iter().copied();
+        let Some(evicted) = requested.find(|site| self.checker.is_evicted(*site)) else {
             return Ok(());
         };
         // Keep only keys created after the eviction, because the member holds the earlier keys
         // legitimately.
         plane
             .associations
-            .retain(|association| self.audit.is_newer(evicted, association));
-        let life = self.sites[evicted].life;
-        self.audit.installed(evicted, life, &plane)
+            .retain(|association| self.checker.is_key_after_eviction(evicted, association));
+        let incarnation = self.sites[evicted].incarnation;
+        self.checker
+            .check_installed_keys(evicted, incarnation, &plane)
     }
 }

@@ -5,106 +5,110 @@ use keyserver_core::server::{AdminRequest, Role};
 
 use super::World;
 use crate::sim::faults::Fault;
-use crate::sim::injected_bug::Plant;
-use crate::sim::network::{Host, Weather};
-use crate::sim::policy::GROUP;
+use crate::sim::injected_bug::InjectedBug;
+use crate::sim::network::{Host, NetworkFaults};
+use crate::sim::policy::GROUP_NAME;
 use crate::sim::server::Disk;
 use crate::sim::site;
 
 impl World {
-    pub(super) fn fault(&mut self, fault: Fault) {
-        self.say(|| format!("{fault:?}"));
-        self.note("fault", format!("{fault:?}").as_bytes());
+    pub(super) fn inject_fault(&mut self, fault: Fault) {
+        self.trace_event(|| format!("{fault:?}"));
+        self.hash_event("fault", format!("{fault:?}").as_bytes());
         match fault {
-            Fault::Weather => {
-                self.network.weather = Weather {
-                    lost: self.chance.next() % 300,
-                    repeated: self.chance.next() % 200,
-                    late: self.chance.next() % 400,
-                    delay: self.chance.millis(10, 3_000),
+            Fault::DegradeNetwork => {
+                self.network.faults = NetworkFaults {
+                    loss_per_mille: self.rng.next_u64() % 300,
+                    duplicate_per_mille: self.rng.next_u64() % 200,
+                    delay_per_mille: self.rng.next_u64() % 400,
+                    max_delay: self.rng.millis_between(10, 3_000),
                 };
             }
-            Fault::Fair => self.network.weather = Weather::default(),
+            Fault::RepairNetwork => self.network.faults = NetworkFaults::default(),
             Fault::Partition => {
-                self.network.apart = (0..self.servers.len())
+                self.network.partitioned = (0..self.servers.len())
                     .map(Host::Server)
                     .chain((0..self.sites.len()).map(Host::Site))
-                    .filter(|_| self.chance.per_mille(400))
+                    .filter(|_| self.rng.chance_per_mille(400))
                     .collect();
             }
-            Fault::Together => self.network.apart.clear(),
-            Fault::Cut(one, other) => {
-                self.network.cut.insert((one, other));
+            Fault::HealPartition => self.network.partitioned.clear(),
+            Fault::BlockLink(from, to) => {
+                self.network.blocked_links.insert((from, to));
             }
-            Fault::Mend(one, other) => {
-                self.network.cut.remove(&(one, other));
+            Fault::UnblockLink(from, to) => {
+                self.network.blocked_links.remove(&(from, to));
             }
             Fault::Crash(number) => self.servers[number].up = false,
             Fault::Restart(number) => {
                 if !self.servers[number].up {
-                    self.seen.restarts += 1;
+                    self.coverage.restarts += 1;
                     self.restart(number);
                 }
             }
             Fault::LoseDisk(number) => {
                 // Lose only one disk at a time, and only if the other key servers still form a
                 // quorum. A larger loss would require a restore.
-                let all_vote = self.consensus.copies.iter().all(|copy| copy.votes);
+                let all_vote = self
+                    .consensus
+                    .replicas
+                    .iter()
+                    .all(|replica| replica.is_voter);
                 if self.servers.len() >= 3 && all_vote {
-                    self.seen.disks_lost += 1;
-                    self.consensus.disk_lost(number);
+                    self.coverage.disks_lost += 1;
+                    self.consensus.reset_replica(number);
                     self.servers[number].disk = Disk::default();
                     self.restart(number);
                 }
             }
             Fault::Backup => self.back_up(),
             Fault::Restore { first, count } => self.restore(first, count),
-            Fault::FreezeServer(number, time) => {
-                self.servers[number].frozen_until = Some(self.now + time);
+            Fault::FreezeServer(number, duration) => {
+                self.servers[number].frozen_until = Some(self.now + duration);
             }
-            Fault::StandStill(time, corrected) => {
-                self.seen.standstills += 1;
-                self.audit.stood_still += time;
+            Fault::Suspend(duration, corrected) => {
+                self.coverage.suspensions += 1;
+                self.checker.suspended_for += duration;
                 for server in &mut self.servers {
-                    server.stand_still(self.now, time, corrected);
+                    server.suspend(self.now, duration, corrected);
                 }
             }
-            Fault::Clock(number, milliseconds) => {
+            Fault::ClockJump(number, milliseconds) => {
                 // Never move the clock backwards. Key servers derive the length of a total outage
                 // from their wall clocks, so setting a clock back during one extends key lifetimes
                 // by that amount. This is a documented limitation.
-                let ahead = &mut self.servers[number].clock_ahead;
+                let ahead = &mut self.servers[number].clock_offset_ms;
                 *ahead = milliseconds.max(*ahead);
             }
             Fault::RestartMember(number) => {
-                self.seen.member_restarts += 1;
-                let mode = match self.plant {
-                    Some(Plant::OpenMember) => FailureMode::FailOpen,
+                self.coverage.member_restarts += 1;
+                let mode = match self.bug {
+                    Some(InjectedBug::OpenMember) => FailureMode::FailOpen,
                     _ => FailureMode::FailClosed,
                 };
                 self.sites[number].restart(mode, self.now);
             }
-            Fault::FreezeMember(number, time) => {
-                self.sites[number].frozen_until = Some(self.now + time);
+            Fault::FreezeMember(number, duration) => {
+                self.sites[number].frozen_until = Some(self.now + duration);
             }
             Fault::Rekey { replace } => {
                 let request = AdminRequest::Rekey {
-                    group: GROUP.to_owned(),
+                    group: GROUP_NAME.to_owned(),
                     replace,
-                    key_encryption_key: self.chance.per_mille(300),
+                    key_encryption_key: self.rng.chance_per_mille(300),
                 };
-                self.ask(request);
+                self.send_admin_request(request);
             }
             Fault::Evict(number) => {
                 let member = site::name(number);
                 let request = AdminRequest::Evict {
-                    group: GROUP.to_owned(),
+                    group: GROUP_NAME.to_owned(),
                     member,
                 };
                 // Keep at least two members in the group, so that they can exchange traffic.
                 if self.evicted.len() + 3 <= self.sites.len()
                     && !self.evicted.contains(&number)
-                    && self.ask(request)
+                    && self.send_admin_request(request)
                 {
                     self.evicted.insert(number);
                 }
@@ -113,11 +117,11 @@ impl World {
     }
 
     /// Sends an admin request to the primary and returns whether it was accepted.
-    pub(super) fn ask(&mut self, request: AdminRequest) -> bool {
+    pub(super) fn send_admin_request(&mut self, request: AdminRequest) -> bool {
         let Some(leader) = self.acting_leader() else {
             return false;
         };
-        let now = self.servers[leader].shows(self.now);
+        let now = self.servers[leader].local_time(self.now);
         let core = &mut self.servers[leader].core;
         core.handle_admin(now, request, &mut self.entropy).is_ok()
     }
@@ -125,7 +129,7 @@ impl World {
     /// Restarts a key server from its disk. It loses its leadership and learns the current leader.
     pub(super) fn restart(&mut self, number: usize) {
         self.servers[number].restart(self.now, &mut self.entropy);
-        let diverged = self.consensus.copies[number].diverged;
+        let diverged = self.consensus.replicas[number].diverged;
         let role = match self.consensus.leader.filter(|_| !diverged) {
             Some(leader) if leader == number => {
                 self.consensus.leader = None;
@@ -136,6 +140,6 @@ impl World {
             },
             None => Role::NoQuorum,
         };
-        self.servers[number].tell(self.now, role, self.consensus.term, &mut self.entropy);
+        self.servers[number].set_role(self.now, role, self.consensus.term, &mut self.entropy);
     }
 }

@@ -3,21 +3,21 @@
 use keyserver_core::server::AdminRequest;
 
 use super::World;
-use crate::sim::consensus::Copy;
-use crate::sim::policy::GROUP;
+use crate::sim::consensus::LogReplica;
+use crate::sim::policy::GROUP_NAME;
 use crate::sim::server::{Disk, Server};
 use crate::sim::site;
 
 /// The disk and the log of each key server. Empty while there is no usable backup.
-pub(super) type Backup = Vec<(Disk, Copy)>;
+pub(super) type Backup = Vec<(Disk, LogReplica)>;
 
 impl World {
     /// Saves all disks, unless a key server is still rebuilding its log.
     pub(super) fn back_up(&mut self) {
-        let copies = self.consensus.copies.iter().copied();
-        if copies.clone().all(|copy| copy.votes) {
+        let replicas = self.consensus.replicas.iter().copied();
+        if replicas.clone().all(|replica| replica.is_voter) {
             let disks = self.servers.iter().map(|server| server.disk.clone());
-            self.backup = disks.zip(copies).collect();
+            self.backup = disks.zip(replicas).collect();
         }
     }
 
@@ -28,9 +28,9 @@ impl World {
         }
         let servers = self.servers.len();
         *match count {
-            _ if count == servers => &mut self.seen.all_restored,
-            1 => &mut self.seen.one_restored,
-            _ => &mut self.seen.two_restored,
+            _ if count == servers => &mut self.coverage.all_restored,
+            1 => &mut self.coverage.one_restored,
+            _ => &mut self.coverage.two_restored,
         } += 1;
         let restored = (first..first + count).map(|number| number % servers);
         // The restored key servers stop simultaneously, so depose the leader first if it is among
@@ -38,25 +38,29 @@ impl World {
         let leader = &mut self.consensus.leader;
         leader.take_if(|leader| restored.clone().any(|number| number == *leader));
         for number in restored {
-            let (disk, copy) = self.backup[number].clone();
+            let (disk, replica) = self.backup[number].clone();
             self.servers[number].disk = disk;
-            self.consensus.restore(number, copy);
+            self.consensus.restore(number, replica);
             self.restart(number);
         }
     }
 
     /// Handles the election of a leader that has only the first `length` entries of the log.
     pub(super) fn truncate(&mut self, length: usize) {
-        self.say(|| format!("the log continues after entry {length}"));
-        self.audit.truncated(length);
+        self.trace_event(|| format!("the log continues after entry {length}"));
+        self.checker.record_truncation(length);
         // The simulation has only one shared log, so a diverged key server must preserve the
         // removed entries in a snapshot.
-        for (server, copy) in self.servers.iter_mut().zip(&self.consensus.copies) {
-            if copy.diverged {
-                server.save();
+        for (server, replica) in self.servers.iter_mut().zip(&self.consensus.replicas) {
+            if replica.diverged {
+                server.save_snapshot();
             }
         }
-        if self.backup.iter().any(|(_, copy)| copy.stored > length) {
+        if self
+            .backup
+            .iter()
+            .any(|(_, replica)| replica.stored > length)
+        {
             self.backup.clear();
         }
     }
@@ -64,20 +68,20 @@ impl World {
     /// Discards a diverged key server's log and restarts it, so that it joins the restored key
     /// servers.
     pub(super) fn rejoin(&mut self, number: usize) {
-        self.say(|| format!("ks-{number} discards its log"));
-        self.seen.diverged += 1;
+        self.trace_event(|| format!("ks-{number} discards its log"));
+        self.coverage.diverged += 1;
         self.servers[number].discard_log();
-        self.consensus.disk_lost(number);
+        self.consensus.reset_replica(number);
         self.restart(number);
     }
 
     /// Resubmits the evictions that every key server has lost, as the operator does. The key
     /// servers must reapply any other lost evictions themselves.
-    pub(super) fn repeat_unknown_evictions(&mut self) {
-        for site in self.audit.lost_evictions.clone() {
+    pub(super) fn resubmit_lost_evictions(&mut self) {
+        for site in self.checker.lost_evictions.clone() {
             if !self.servers.iter().any(|server| has_evicted(server, site)) {
-                self.ask(AdminRequest::Evict {
-                    group: GROUP.to_owned(),
+                self.send_admin_request(AdminRequest::Evict {
+                    group: GROUP_NAME.to_owned(),
                     member: format!("FQDN:{}", site::name(site)),
                 });
             }
@@ -87,5 +91,5 @@ impl World {
 
 fn has_evicted(server: &Server, site: usize) -> bool {
     let mut evictions = server.core.evictions().into_iter();
-    evictions.any(|eviction| eviction.identity.is_named(&site::name(site)))
+    evictions.any(|eviction| eviction.identity.matches_name(&site::name(site)))
 }

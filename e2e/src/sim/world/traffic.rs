@@ -2,24 +2,24 @@
 
 use gm_core::drop_reason::DropReason;
 
-use super::{ON_ITS_WAY, World};
-use crate::sim::audit::{Broken, Rule};
-use crate::sim::injected_bug::Plant;
-use crate::sim::network::{Flight, Host, Load};
+use super::{PACKET_DELIVERY_TIMEOUT, World};
+use crate::sim::audit::{CheckFailure, Invariant};
+use crate::sim::injected_bug::InjectedBug;
+use crate::sim::network::{Host, InFlightPacket, Payload};
 use crate::sim::policy::{DENIED_PORT, PROTECTED_PORT};
-use crate::sim::site::Fate;
+use crate::sim::site::Transmission;
 
 /// One in this many packets matches the explicit deny rule and is sent unencrypted.
 const DENIED_ONE_IN: u64 = 16;
 
 impl World {
-    pub(super) fn arrive(&mut self, flight: Flight) {
-        match (flight.to, flight.load) {
-            (Host::Server(number), Load::Message(datagram)) => {
+    pub(super) fn deliver(&mut self, packet: InFlightPacket) {
+        match (packet.to, packet.payload) {
+            (Host::Server(number), Payload::Ike(datagram)) => {
                 let server = &mut self.servers[number];
-                if server.acts(self.now) {
-                    server.look_at_clocks(self.now, &mut self.entropy);
-                    let (now, unix_ms) = (server.shows(self.now), server.unix_ms(self.now));
+                if server.is_running(self.now) {
+                    server.check_for_suspension(self.now, &mut self.entropy);
+                    let (now, unix_ms) = (server.local_time(self.now), server.unix_ms(self.now));
                     server.core.handle_datagram(
                         now,
                         unix_ms,
@@ -30,11 +30,11 @@ impl World {
                     );
                 }
             }
-            (Host::Site(number), Load::Message(datagram)) => {
+            (Host::Site(number), Payload::Ike(datagram)) => {
                 let site = &mut self.sites[number];
-                if site.hears(self.now) {
+                if site.is_control_plane_active(self.now) {
                     site.member.handle_datagram(
-                        site.clock.shows(self.now),
+                        site.clock.local_time(self.now),
                         0,
                         datagram.remote,
                         datagram.local,
@@ -43,77 +43,80 @@ impl World {
                     );
                 }
             }
-            (Host::Site(to), Load::Packet { class, octets }) => {
-                if let Host::Site(from) = flight.from {
-                    self.packet_arrives(from, to, class, octets);
+            (Host::Site(to), Payload::Esp { class, bytes }) => {
+                if let Host::Site(from) = packet.from {
+                    self.deliver_esp(from, to, class, bytes);
                 }
             }
-            (Host::Server(_), Load::Packet { .. }) => {}
+            (Host::Server(_), Payload::Esp { .. }) => {}
         }
     }
 
-    fn packet_arrives(&mut self, from: usize, to: usize, class: u8, octets: Vec<u8>) {
-        let loses = self.plant == Some(Plant::LosingMember) && self.quiet && to == 0;
-        if !self.sites[to].acts(self.now) || (loses && self.chance.per_mille(300)) {
+    fn deliver_esp(&mut self, from: usize, to: usize, class: u8, bytes: Vec<u8>) {
+        let is_lossy =
+            self.bug == Some(InjectedBug::LosingMember) && self.expect_no_loss && to == 0;
+        if !self.sites[to].is_running(self.now) || (is_lossy && self.rng.chance_per_mille(300)) {
             return;
         }
-        match self.sites[to].receive(self.now, from, class, octets) {
+        match self.sites[to].receive(self.now, from, class, bytes) {
             Ok(number) => {
-                self.seen.opened += 1;
-                self.awaited.remove(&number);
-                self.note("opened", &number.to_be_bytes());
+                self.coverage.opened += 1;
+                self.expected_packets.remove(&number);
+                self.hash_event("opened", &number.to_be_bytes());
             }
-            Err(DropReason::Replayed) => self.seen.replays_refused += 1,
+            Err(DropReason::Replayed) => self.coverage.replays_rejected += 1,
             Err(reason) => {
-                self.say(|| format!("site {to} dropped a packet from site {from}: {reason:?}"));
+                self.trace_event(|| {
+                    format!("site {to} dropped a packet from site {from}: {reason:?}")
+                });
             }
         }
-        if let Some((spi, source, destination)) = self.sites[to].unknown.take()
-            && !self.sites[to].deaf
+        if let Some((spi, source, destination)) = self.sites[to].unknown_spi.take()
+            && !self.sites[to].control_plane_blocked
         {
             let site = &mut self.sites[to];
-            let now = site.clock.shows(self.now);
+            let now = site.clock.local_time(self.now);
             site.member
                 .handle_unknown_spi(now, spi, source, destination, &mut self.entropy);
         }
     }
 
     /// Sends one packet from each running member to a random other member.
-    pub(super) fn traffic(&mut self) -> Result<(), Broken> {
+    pub(super) fn send_traffic(&mut self) -> Result<(), CheckFailure> {
         for from in 0..self.sites.len() {
-            let to = (from + 1 + self.chance.below(self.sites.len() - 1)) % self.sites.len();
-            if !self.sites[from].acts(self.now) {
+            let to = (from + 1 + self.rng.below(self.sites.len() - 1)) % self.sites.len();
+            if !self.sites[from].is_running(self.now) {
                 continue;
             }
             self.packets += 1;
             let must_arrive =
-                self.quiet && !self.evicted.contains(&from) && !self.evicted.contains(&to);
+                self.expect_no_loss && !self.evicted.contains(&from) && !self.evicted.contains(&to);
             let port = if self.packets.is_multiple_of(DENIED_ONE_IN) {
                 DENIED_PORT
             } else {
                 PROTECTED_PORT
             };
             match self.sites[from].send(self.now, to, port, self.packets) {
-                Fate::Clear(packet) => {
-                    self.audit.clear(&packet)?;
-                    self.note("clear", &packet);
-                    self.seen.clear += 1;
+                Transmission::Plaintext(packet) => {
+                    self.checker.check_plaintext(&packet)?;
+                    self.hash_event("clear", &packet);
+                    self.coverage.plaintext += 1;
                 }
-                Fate::HeldBack if must_arrive => {
-                    let how = format!("site {from} has no key for a packet to site {to}");
-                    return Err((Rule::NothingLost, how));
+                Transmission::Dropped if must_arrive => {
+                    let details = format!("site {from} has no key for a packet to site {to}");
+                    return Err((Invariant::NothingLost, details));
                 }
-                Fate::HeldBack => self.seen.held_back += 1,
-                Fate::Sealed(packets) => {
-                    self.seen.sealed += 1;
+                Transmission::Dropped => self.coverage.dropped_without_key += 1,
+                Transmission::Sealed(packets) => {
+                    self.coverage.sealed += 1;
                     if must_arrive {
-                        self.awaited
-                            .insert(self.packets, (to, self.now + ON_ITS_WAY));
+                        self.expected_packets
+                            .insert(self.packets, (to, self.now + PACKET_DELIVERY_TIMEOUT));
                     }
-                    for (class, octets) in packets {
-                        self.audit.sealed(from, &octets, self.now)?;
-                        self.note("sealed", &octets);
-                        let packet = Load::Packet { class, octets };
+                    for (class, bytes) in packets {
+                        self.checker.check_esp_packet(from, &bytes, self.now)?;
+                        self.hash_event("sealed", &bytes);
+                        let packet = Payload::Esp { class, bytes };
                         self.send(Host::Site(from), Host::Site(to), packet);
                     }
                 }

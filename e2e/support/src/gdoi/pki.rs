@@ -19,9 +19,9 @@ pub fn rsa_key() -> KeyPair {
     KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).expect("a key pair")
 }
 
-pub struct Authority(pub CertifiedIssuer<'static, KeyPair>);
+pub struct TestCa(pub CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl TestCa {
     pub fn new(name: &str) -> Self {
         let mut parameters = CertificateParams::new(Vec::new()).expect("parameters");
         parameters.distinguished_name.push(DnType::CommonName, name);
@@ -43,7 +43,7 @@ impl Authority {
 
     /// Creates credentials that trust this CA, claim `identity`, present `certificate` and sign
     /// with `key`.
-    pub fn trusted_by(
+    pub fn custom_credentials(
         &self,
         identity: Identification,
         certificate: &rcgen::Certificate,
@@ -51,12 +51,12 @@ impl Authority {
     ) -> Credentials {
         let key = key.serialized_der();
         let anchors = TrustAnchors::new([self.0.der().to_vec()]).expect("a CA certificate");
-        let own = CertificateCredentials {
+        let credentials = CertificateCredentials {
             chain: vec![certificate.der().to_vec()],
             signer: Arc::new(PrivateKey::from_pkcs8(key).expect("a key")),
             trust_anchors: Arc::new(anchors),
         };
-        Credentials::new(identity, &own, key).expect("an RSA key")
+        Credentials::new(identity, &credentials, key).expect("an RSA key")
     }
 
     /// Issues credentials for `name` that expire `seconds` after [`NOW`].
@@ -65,6 +65,6 @@ impl Authority {
         let identity = name.parse();
         let identity =
             identity.map_or_else(|_| Identification::fqdn(name), Identification::address);
-        self.trusted_by(identity, &self.issue(name, &key, seconds), &key)
+        self.custom_credentials(identity, &self.issue(name, &key, seconds), &key)
     }
 }

@@ -4,15 +4,15 @@
 use std::process::{Child, Command, Stdio};
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 
 use crate::support::prometheus::Prometheus;
 
 /// A `ping` process outside the group that sends plaintext to a member. It is killed on drop.
-struct Clear(Child);
+struct PlaintextSender(Child);
 
-impl Clear {
-    fn send(rig: &Rig, to: &str) -> Self {
+impl PlaintextSender {
+    fn start(rig: &Rig, to: &str) -> Self {
         let core = rig.lab.lab_name().core_namespace();
         let address = rig.lab.node(to).expect("node").addresses.ipv4.to_string();
         let ping = Command::new("ip")
@@ -23,7 +23,7 @@ impl Clear {
     }
 }
 
-impl Drop for Clear {
+impl Drop for PlaintextSender {
     fn drop(&mut self) {
         // Ignore errors, because `ping` has already exited if it could not send.
         let _ = self.0.kill();
@@ -33,56 +33,56 @@ impl Drop for Clear {
 
 #[test]
 #[ignore = "needs root, prometheus and promtool"]
-fn every_alert_fires_for_its_cause_and_no_other_with_it() {
+fn each_fault_fires_only_its_expected_alerts() {
     // Make an unacknowledged rekey time out after two seconds instead of 30.
-    let text = std::fs::read_to_string(example("quickstart.yaml")).expect("the example");
+    let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("the example");
     let unicast = "transport: Unicast\n    unicast:\n      acknowledgementTimeoutSeconds: 1\n    retransmit:\n      attempts: 1";
     let text = text.replace("transport: Unicast", unicast);
-    let rig = Rig::up_text(&text, "alerts", Some(4)).expect("lab");
+    let rig = Rig::up_from_yaml(&text, "alerts", Some(4)).expect("lab");
     let prometheus = Prometheus::start(&rig);
 
     // All key servers know about the rekey, but only the sender counts it. The counter starts at
     // zero, so `increase` sees the first rekey.
     rig.rekey(&RekeyRequest::default()).expect("a rekey");
     let acknowledged = "getvpn_rekey_total{result=\"acknowledged\"}";
-    prometheus.until(&rig, &format!("sum(increase({acknowledged}[1m])) > 0"));
-    prometheus.until(&rig, &format!("sum({acknowledged}) == 1"));
-    prometheus.until_firing(&rig, &[]);
+    prometheus.wait_for_result(&rig, &format!("sum(increase({acknowledged}[1m])) > 0"));
+    prometheus.wait_for_result(&rig, &format!("sum({acknowledged}) == 1"));
+    prometheus.wait_for_alerts(&rig, &[]);
 
     // An eviction causes two rekeys, and the killed member acknowledges neither.
-    let clear = Clear::send(&rig, "m-1");
+    let plaintext_sender = PlaintextSender::start(&rig, "m-1");
     rig.kill("m-4").expect("killed");
     rig.evict("m-3").expect("evicted");
-    let members = [
+    let member_alerts = [
         "GetVpnMemberDown of m-4",
         "GetVpnMembersUnregistered of 1234",
         "GetVpnRekeyUnacknowledged of main",
     ];
-    prometheus.until_firing(
+    prometheus.wait_for_alerts(
         &rig,
-        &[&members[..], &["GetVpnClearTraffic of m-1"]].concat(),
+        &[&member_alerts[..], &["GetVpnClearTraffic of m-1"]].concat(),
     );
-    drop(clear);
+    drop(plaintext_sender);
 
     let (primary, _) = rig.primary().expect("a primary");
     let servers = rig.lab.key_servers().map(|node| node.name.clone());
-    let others: Vec<String> = servers.filter(|name| *name != primary).collect();
-    rig.kill(&others[0]).expect("killed");
-    prometheus.until_firing(
+    let secondaries: Vec<String> = servers.filter(|name| *name != primary).collect();
+    rig.kill(&secondaries[0]).expect("killed");
+    prometheus.wait_for_alerts(
         &rig,
-        &[&members[..], &["GetVpnQuorumAtRisk of main"]].concat(),
+        &[&member_alerts[..], &["GetVpnQuorumAtRisk of main"]].concat(),
     );
-    rig.kill(&others[1]).expect("killed");
-    let lost = [&members[..], &["GetVpnNoPrimary of main"]].concat();
-    prometheus.until_firing(&rig, &lost);
+    rig.kill(&secondaries[1]).expect("killed");
+    let no_primary_alerts = [&member_alerts[..], &["GetVpnNoPrimary of main"]].concat();
+    prometheus.wait_for_alerts(&rig, &no_primary_alerts);
 
     // The alert must keep firing when the key servers' scrape targets disappear too.
     rig.kill(&primary).expect("killed");
-    prometheus.forget("getvpn-key-servers");
-    prometheus.until(
+    prometheus.remove_targets("getvpn-key-servers");
+    prometheus.wait_for_result(
         &rig,
         "absent_over_time(up{job=\"getvpn-key-servers\"}[3s]) \
          and on () count_over_time(ALERTS{alertname=\"GetVpnNoPrimary\", alertstate=\"firing\"}[3s]) > 4",
     );
-    prometheus.until_firing(&rig, &lost);
+    prometheus.wait_for_alerts(&rig, &no_primary_alerts);
 }

@@ -8,33 +8,33 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use crds::admin::request::RekeyRequest;
 use crds::admin::status::ServerRole;
-use e2e::rig::{Rig, example};
+use e2e::rig::{Rig, example_path};
 use nix::sys::signal::Signal;
 use testbed::admin::Admin;
-use testbed::network::{self, Cut};
+use testbed::network::{self, PartitionScope};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn amount(continuous: u32, full: u32) -> u32 {
+fn ci_or_full(ci: u32, full: u32) -> u32 {
     if std::env::var_os("GETVPN_FULL").is_some() {
         full
     } else {
-        continuous
+        ci
     }
 }
 
 /// Returns the test traffic rate in packets per second. It is far below what unoptimised builds
 /// handle on a slow machine, so that queues stay short.
-fn rate() -> u32 {
-    amount(2_000, 5_000)
+fn packet_rate() -> u32 {
+    ci_or_full(2_000, 5_000)
 }
 
 // GET VPN rows 2, 126
 #[test]
 #[ignore = "needs root"]
-fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
-    let rig = Rig::up(&example("quickstart.yaml"), "twenty", Some(20)).expect("lab");
-    let watch = rig.watch().expect("capture");
+fn twenty_members_reach_each_other_without_plaintext() {
+    let rig = Rig::up(&example_path("quickstart.yaml"), "twenty", Some(20)).expect("lab");
+    let watch = rig.start_audit().expect("capture");
     let (answered, pairs) = rig.ping_all().expect("ping");
     assert_eq!((answered, pairs), (380, 380));
     let audit = watch.finish().expect("capture");
@@ -43,7 +43,7 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
     // All members share the same SPIs, so the number of SAs does not depend on the number of
     // members.
     let spis = |name: &str| -> Vec<String> {
-        let status = rig.member(name).expect("status");
+        let status = rig.member_status(name).expect("status");
         let keys = status["groups"][0]["trafficKeys"]
             .as_array()
             .expect("keys")
@@ -75,11 +75,13 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
 fn rekeys_under_traffic_lose_nothing() {
     // Use unscaled timers. A two-second activation delay leaves time for an election, but one
     // second does not.
-    let rig = Rig::up(&example("quickstart.yaml"), "rekeys", Some(3)).expect("lab");
+    let rig = Rig::up(&example_path("quickstart.yaml"), "rekeys", Some(3)).expect("lab");
     let registrations = rig.registrations().expect("status");
-    let watch = rig.watch().expect("capture");
-    let there = rig.traffic("m-1", "m-2", rate()).expect("traffic");
-    let rounds = amount(10, 100);
+    let watch = rig.start_audit().expect("capture");
+    let traffic = rig
+        .start_traffic("m-1", "m-2", packet_rate())
+        .expect("traffic");
+    let rounds = ci_or_full(10, 100);
     for round in 0..rounds {
         // Every fifth rekey also replaces the staged keys, and every seventh replaces the KEK.
         let request = RekeyRequest {
@@ -88,7 +90,7 @@ fn rekeys_under_traffic_lose_nothing() {
         };
         rig.rekey_and_wait(&request).expect("rekey");
     }
-    let report = there.stop().expect("traffic");
+    let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     println!("{rounds} rekeys, {report:?}, {audit:?}");
     assert_eq!(report.lost(), 0, "{report:?}");
@@ -103,32 +105,35 @@ fn rekeys_under_traffic_lose_nothing() {
 
 /// A failure mode of the primary key server.
 #[derive(Clone, Copy, Debug)]
-enum Loss {
+enum PrimaryFailure {
     Killed,
     Frozen,
-    CutOff,
+    Partitioned,
 }
 
-impl Loss {
-    const ALL: [Self; 3] = [Self::Killed, Self::Frozen, Self::CutOff];
+impl PrimaryFailure {
+    const ALL: [Self; 3] = [Self::Killed, Self::Frozen, Self::Partitioned];
 
-    fn happen(self, rig: &Rig, name: &str) -> anyhow::Result<()> {
+    fn inject(self, rig: &Rig, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Killed => rig.kill(name),
-            Self::Frozen => signal(rig, name, Signal::SIGSTOP),
-            Self::CutOff => Ok(network::partition(rig.lab.lab_name(), Cut::Node(name))?),
+            Self::Frozen => send_signal(rig, name, Signal::SIGSTOP),
+            Self::Partitioned => Ok(network::partition(
+                rig.lab.lab_name(),
+                PartitionScope::Node(name),
+            )?),
         }
     }
 
-    fn end(self, rig: &mut Rig, name: &str) -> anyhow::Result<()> {
+    fn recover(self, rig: &mut Rig, name: &str) -> anyhow::Result<()> {
         if matches!(self, Self::Frozen) {
-            signal(rig, name, Signal::SIGCONT)?;
+            send_signal(rig, name, Signal::SIGCONT)?;
         }
         rig.heal(name)
     }
 }
 
-fn signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
+fn send_signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
     let process = rig
         .lab
         .node(name)?
@@ -140,24 +145,29 @@ fn signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
 // GET VPN row 69
 #[test]
 #[ignore = "needs root"]
-fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_no_packet_is_lost() {
+fn failover_elects_highest_priority_survivor_without_packet_loss() {
     // Use unscaled timers, because zero loss is only guaranteed if the activation delay is longer
     // than a failover.
     let mut rig = Rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
     let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
     let registrations = rig.registrations().expect("status");
-    let watch = rig.watch().expect("capture");
-    let traffic = rig.traffic("m-1", "m-2", rate()).expect("traffic");
+    let watch = rig.start_audit().expect("capture");
+    let traffic = rig
+        .start_traffic("m-1", "m-2", packet_rate())
+        .expect("traffic");
     let mut times = Vec::new();
-    for round in 0..amount(3, 20) {
-        let loss = Loss::ALL[round as usize % 3];
-        let (lost, _) = rig.primary().expect("primary");
-        let others = rig.lab.key_servers().filter(|node| node.name != lost);
-        let next = others.max_by_key(|node| node.priority).expect("others");
+    for round in 0..ci_or_full(3, 20) {
+        let failure = PrimaryFailure::ALL[round as usize % 3];
+        let (old_primary, _) = rig.primary().expect("primary");
+        let survivors = rig
+            .lab
+            .key_servers()
+            .filter(|node| node.name != old_primary);
+        let next = survivors.max_by_key(|node| node.priority).expect("others");
         let next = next.clone();
         let started = Instant::now();
-        loss.happen(&rig, &lost).expect("lost");
-        Rig::wait_for(&format!("{} to lead", next.name), LIMIT, || {
+        failure.inject(&rig, &old_primary).expect("lost");
+        Rig::wait_for(&format!("{} to lead", next.name), TIMEOUT, || {
             let status = admin.status(&next);
             Ok(status
                 .is_ok_and(|status| status.role == ServerRole::Primary)
@@ -166,19 +176,19 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
         .expect("the survivor with the highest priority becomes primary");
         times.push(started.elapsed());
         println!(
-            "{lost} {loss:?}: {} leads after {:?}",
+            "{old_primary} {failure:?}: {} leads after {:?}",
             next.name,
             started.elapsed()
         );
         let accepted = rig.rekey_and_wait(&RekeyRequest::default());
         accepted.expect("every member accepts a rekey from the new primary");
-        loss.end(&mut rig, &lost).expect("heal");
+        failure.recover(&mut rig, &old_primary).expect("heal");
     }
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     // Print the packet and drop counters to help diagnose any loss.
     for name in ["m-1", "m-2"] {
-        let state = rig.member(name).expect("status");
+        let state = rig.member_status(name).expect("status");
         println!(
             "{name}: {} {} {}",
             state["packets"], state["drops"], state["guard"]["drops"]
@@ -202,76 +212,82 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
 
 #[test]
 #[ignore = "needs root"]
-fn a_killed_member_leaks_nothing_and_is_back_with_another_sender_id() {
-    let mut rig = Rig::up(&example("quickstart.yaml"), "memberkill", Some(2)).expect("lab");
-    let before = rig.member("m-1").expect("status")["groups"][0]["senderID"].clone();
-    let watch = rig.watch().expect("capture");
-    let traffic = rig.traffic("m-1", "m-2", rate()).expect("traffic");
-    Rig::wait_for("traffic", LIMIT, || {
+fn killed_member_leaks_nothing_and_restarts_with_new_sender_id() {
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "memberkill", Some(2)).expect("lab");
+    let before = rig.member_status("m-1").expect("status")["groups"][0]["senderID"].clone();
+    let watch = rig.start_audit().expect("capture");
+    let traffic = rig
+        .start_traffic("m-1", "m-2", packet_rate())
+        .expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || {
         Ok((traffic.received() > 1_000).then_some(()))
     })
     .expect("traffic");
     rig.kill("m-1").expect("kill");
     let start = std::time::Instant::now();
     rig.heal("m-1").expect("heal");
-    let back = start.elapsed();
+    let recovery_time = start.elapsed();
     let received = traffic.received();
-    Rig::wait_for("traffic again", LIMIT, || {
+    Rig::wait_for("traffic again", TIMEOUT, || {
         Ok((traffic.received() > received + 1_000).then_some(()))
     })
     .expect("back");
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
-    let after = rig.member("m-1").expect("status")["groups"][0]["senderID"].clone();
-    println!("back after {back:?}; {report:?}; {audit:?}");
+    let after = rig.member_status("m-1").expect("status")["groups"][0]["senderID"].clone();
+    println!("back after {recovery_time:?}; {report:?}; {audit:?}");
     assert!(audit.is_clean(), "{audit:?}");
     assert_ne!(before, after);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_evicted_member_decrypts_nothing_new_and_the_others_lose_nothing() {
-    let rig = Rig::up(&example("quickstart.yaml"), "evict", Some(4)).expect("lab");
-    let others = || -> u64 {
+fn evicted_member_cannot_decrypt_new_traffic_and_others_lose_nothing() {
+    let rig = Rig::up(&example_path("quickstart.yaml"), "evict", Some(4)).expect("lab");
+    let remaining_registrations = || -> u64 {
         ["m-1", "m-2", "m-3"]
             .iter()
             .map(|name| {
-                rig.member(name).expect("status")["groups"][0]["registrations"]
+                rig.member_status(name).expect("status")["groups"][0]["registrations"]
                     .as_u64()
                     .unwrap_or(0)
             })
             .sum()
     };
-    let registrations = others();
-    let staying = rig.traffic("m-1", "m-2", rate()).expect("traffic");
-    let leaving = rig.traffic("m-3", "m-4", 1_000).expect("traffic");
-    Rig::wait_for("traffic", LIMIT, || {
-        Ok((leaving.received() > 500).then_some(()))
+    let registrations = remaining_registrations();
+    let remaining_traffic = rig
+        .start_traffic("m-1", "m-2", packet_rate())
+        .expect("traffic");
+    let evicted_traffic = rig.start_traffic("m-3", "m-4", 1_000).expect("traffic");
+    Rig::wait_for("traffic", TIMEOUT, || {
+        Ok((evicted_traffic.received() > 500).then_some(()))
     })
     .expect("traffic");
     let old = rig.active_spi("m-1").expect("status");
     let start = std::time::Instant::now();
     rig.evict("m-4").expect("evict");
-    Rig::wait_for("a new key", LIMIT, || {
+    Rig::wait_for("a new key", TIMEOUT, || {
         Ok((rig.active_spi("m-3")? != old).then_some(()))
     })
     .expect("new key");
     let switched = start.elapsed();
-    let sent = leaving.sent();
-    Rig::wait_for("traffic with the new key", LIMIT, || {
-        Ok((leaving.sent() > sent + 1_000).then_some(()))
+    let sent = evicted_traffic.sent();
+    Rig::wait_for("traffic with the new key", TIMEOUT, || {
+        Ok((evicted_traffic.sent() > sent + 1_000).then_some(()))
     })
     .expect("traffic");
-    let report = staying.stop().expect("traffic");
-    let left = leaving.stop().expect("traffic");
-    println!("new key after {switched:?}; the evicted member: {left:?}; others: {report:?}");
+    let report = remaining_traffic.stop().expect("traffic");
+    let evicted_report = evicted_traffic.stop().expect("traffic");
+    println!(
+        "new key after {switched:?}; the evicted member: {evicted_report:?}; others: {report:?}"
+    );
     assert!(
-        left.received < sent + 50,
-        "the evicted member decrypted packets after the key switch ({sent} were sent before it): {left:?}"
+        evicted_report.received < sent + 50,
+        "the evicted member decrypted packets after the key switch ({sent} were sent before it): {evicted_report:?}"
     );
     assert_eq!(report.lost(), 0, "{report:?}");
     assert_eq!(
-        others(),
+        remaining_registrations(),
         registrations,
         "no other member should have registered again"
     );

@@ -5,32 +5,32 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example};
-use testbed::network::{self, Cut};
+use e2e::rig::{Rig, example_path};
+use testbed::network::{self, PartitionScope};
 
-const LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
-fn figure(rig: &Rig, member: &str, name: &str) -> u64 {
-    rig.member(member).expect("status")["groups"][0][name]
+fn group_counter(rig: &Rig, member: &str, name: &str) -> u64 {
+    rig.member_status(member).expect("status")["groups"][0][name]
         .as_u64()
         .expect("a number")
 }
 
 /// Returns the kernel's source filter for a multicast address on a member. An empty set means that
 /// any source is accepted.
-fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
+fn multicast_sources(rig: &Rig, member: &str, multicast_address: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
     let table = rig
         .run(member, &["cat", "/proc/net/mcfilter"])
         .expect("the multicast source filter table");
-    let address = |word: &str| -> Option<Ipv4Addr> {
-        let number = u32::from_str_radix(word.strip_prefix("0x")?, 16);
+    let address = |field: &str| -> Option<Ipv4Addr> {
+        let number = u32::from_str_radix(field.strip_prefix("0x")?, 16);
         number.ok().map(Ipv4Addr::from)
     };
     let source = |line: &str| {
         // Skip the interface index and name.
-        let mut words = line.split_whitespace().skip(2);
-        let (group, source) = (address(words.next()?)?, address(words.next()?)?);
-        (group == wanted).then_some(source)
+        let mut fields = line.split_whitespace().skip(2);
+        let (group, source) = (address(fields.next()?)?, address(fields.next()?)?);
+        (group == multicast_address).then_some(source)
     };
     table.lines().filter_map(source).collect()
 }
@@ -38,7 +38,7 @@ fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
 // GET VPN rows 40, 92, 98
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_loses_nothing() {
+fn member_without_multicast_reregisters_before_key_expiry_without_loss() {
     // The scaled key lifetime is 3600 s * 0.012 = 43.2 s. The member then registers at least about
     // two seconds before its peers switch to a key that it lacks, which leaves time for an
     // election.
@@ -51,26 +51,26 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
         ],
     )
     .expect("rules");
-    let registrations = |name: &str| figure(&rig, name, "registrations");
+    let registrations = |name: &str| group_counter(&rig, name, "registrations");
     let before: Vec<u64> = ["m-1", "m-2", "m-3"]
         .iter()
         .map(|name| registrations(name))
         .collect();
-    let rekeys = figure(&rig, "m-2", "rekeysAccepted");
-    let watch = rig.watch().expect("capture");
-    let there = rig.traffic("m-1", "m-2", 500).expect("traffic");
+    let rekeys = group_counter(&rig, "m-2", "rekeysAccepted");
+    let watch = rig.start_audit().expect("capture");
+    let traffic = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
     Rig::wait_for(
         "the member without multicast to register again, twice",
-        LIMIT,
+        TIMEOUT,
         || Ok((registrations("m-2") >= before[1] + 2).then_some(())),
     )
     .expect("registration");
-    let report = there.stop().expect("traffic");
+    let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     assert_eq!(report.lost(), 0, "{report:?}");
     assert!(audit.is_clean(), "{audit:?}");
     assert_eq!(
-        figure(&rig, "m-2", "rekeysAccepted"),
+        group_counter(&rig, "m-2", "rekeysAccepted"),
         rekeys,
         "m-2 must not receive any rekey"
     );
@@ -87,49 +87,53 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
             before,
             "{name} must get its keys by multicast without registering again"
         );
-        assert!(figure(&rig, name, "rekeysAccepted") >= 2, "{name}");
-        assert_eq!(sources_of(&rig, name, address), key_servers, "{name}");
+        assert!(group_counter(&rig, name, "rekeysAccepted") >= 2, "{name}");
+        assert_eq!(
+            multicast_sources(&rig, name, address),
+            key_servers,
+            "{name}"
+        );
     }
 }
 
 // GET VPN row 41
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals() {
+fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
     let rig = Rig::up_scaled("quickstart.yaml", "ejected", Some(3), "0.006").expect("lab");
     // Query the key servers, because a partitioned member cannot know whether it is still listed.
     let wait_until_listed = |listed: bool| {
-        let what = if listed { "listed" } else { "dropped" };
-        Rig::wait_for(&format!("m-2 to be {what}"), LIMIT, || {
+        let state = if listed { "listed" } else { "dropped" };
+        Rig::wait_for(&format!("m-2 to be {state}"), TIMEOUT, || {
             let rows = rig.member_rows()?;
             let found = rows.iter().any(|row| row.identity.contains("m-2."));
             Ok((found == listed).then_some(()))
         })
-        .expect(what);
+        .expect(state);
     };
     wait_until_listed(true);
-    let before = figure(&rig, "m-2", "registrations");
-    let cut = || Cut::Node("m-2");
+    let before = group_counter(&rig, "m-2", "registrations");
+    let cut = || PartitionScope::Node("m-2");
     network::partition(rig.lab.lab_name(), cut()).expect("cut");
     for _ in 0..3 {
         rig.rekey(&RekeyRequest::default()).expect("rekey");
-        Rig::wait_for("the rekey to be over", LIMIT, || {
+        Rig::wait_for("the rekey to be over", TIMEOUT, || {
             let last = rig.primary()?.1.last_rekey;
             Ok(last.is_some_and(|last| last.complete).then_some(()))
         })
         .expect("delivered");
     }
     wait_until_listed(false);
-    network::join(rig.lab.lab_name(), cut()).expect("healed");
+    network::heal(rig.lab.lab_name(), cut()).expect("healed");
     wait_until_listed(true);
     // The member receives the registration response only after the key servers have listed it.
-    Rig::wait_for("m-2 to complete its registration", LIMIT, || {
-        Ok((figure(&rig, "m-2", "registrations") > before).then_some(()))
+    Rig::wait_for("m-2 to complete its registration", TIMEOUT, || {
+        Ok((group_counter(&rig, "m-2", "registrations") > before).then_some(()))
     })
     .expect("registered");
     // With such short timers, another member may also have been removed in the meantime. Wait for
     // it to rejoin too.
-    Rig::wait_for("all members to reach each other", LIMIT, || {
+    Rig::wait_for("all members to reach each other", TIMEOUT, || {
         Ok((rig.ping_all()? == (6, 6)).then_some(()))
     })
     .expect("ping");
@@ -137,8 +141,8 @@ fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals
 
 #[test]
 #[ignore = "needs root"]
-fn a_member_that_gets_another_address_registers_from_that_one() {
-    let rig = Rig::up(&example("quickstart.yaml"), "moved", Some(2)).expect("lab");
+fn member_reregisters_after_address_change() {
+    let rig = Rig::up(&example_path("quickstart.yaml"), "moved", Some(2)).expect("lab");
     let addresses = rig.lab.node("m-2").expect("node").addresses;
     let new = Ipv4Addr::from(u32::from(addresses.ipv4) + 7);
     let gateway = addresses.gateway_ipv4;
@@ -149,7 +153,7 @@ fn a_member_that_gets_another_address_registers_from_that_one() {
         let words: Vec<&str> = line.split(' ').collect();
         rig.run("m-2", &words).expect(&line);
     }
-    Rig::wait_for("rekeys to be sent to its new address", LIMIT, || {
+    Rig::wait_for("rekeys to be sent to its new address", TIMEOUT, || {
         let rows = rig.member_rows()?;
         Ok(rows.iter().any(|row| row.address.ip() == new).then_some(()))
     })

@@ -11,13 +11,13 @@ use gikev2::responder::Responder;
 use runtime::entropy;
 
 /// Maximum time that `run_until` waits for the expected event.
-const PATIENCE: Duration = Duration::from_secs(120);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The common interface of the G-IKEv2 and GDOI initiators and responders.
-pub(crate) trait End {
+pub(crate) trait Endpoint {
     /// The type of event that the endpoint emits.
     type Event: std::fmt::Debug;
-    fn take_in(&mut self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]);
+    fn receive(&mut self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]);
     fn tick(&mut self);
     fn transmit(&mut self) -> Option<Transmit>;
     fn event(&mut self) -> Option<Self::Event>;
@@ -25,9 +25,9 @@ pub(crate) trait End {
 
 macro_rules! end {
     ($end:ty, $event:ty $(, $seconds:expr)?) => {
-        impl End for $end {
+        impl Endpoint for $end {
             type Event = $event;
-            fn take_in(&mut self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) {
+            fn receive(&mut self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) {
                 self.handle_datagram(
                     Instant::now(),
                     $($seconds,)?
@@ -67,13 +67,13 @@ pub(crate) fn unix_time() -> u64 {
 ///
 /// # Panics
 /// Panics on timeout. The message lists the events that were received.
-pub(crate) fn run_until<E: End, T>(
-    end: &mut E,
+pub(crate) fn run_until<E: Endpoint, T>(
+    endpoint: &mut E,
     sockets: &[UdpSocket],
-    mut wanted: impl FnMut(E::Event) -> ControlFlow<T, E::Event>,
+    mut on_event: impl FnMut(E::Event) -> ControlFlow<T, E::Event>,
 ) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    let mut said = Vec::new();
+    let deadline = Instant::now() + EVENT_TIMEOUT;
+    let mut other_events = Vec::new();
     for socket in sockets {
         socket
             .set_read_timeout(Some(Duration::from_millis(5)))
@@ -81,21 +81,21 @@ pub(crate) fn run_until<E: End, T>(
     }
     let mut buffer = vec![0; 65_536];
     loop {
-        end.tick();
-        send_all(end, sockets);
-        while let Some(event) = end.event() {
-            match wanted(event) {
+        endpoint.tick();
+        send_all(endpoint, sockets);
+        while let Some(event) = endpoint.event() {
+            match on_event(event) {
                 ControlFlow::Break(value) => {
-                    send_all(end, sockets);
+                    send_all(endpoint, sockets);
                     return value;
                 }
-                ControlFlow::Continue(event) => said.push(event),
+                ControlFlow::Continue(event) => other_events.push(event),
             }
         }
         for socket in sockets {
             match socket.recv_from(&mut buffer) {
                 Ok((length, remote)) => {
-                    end.take_in(
+                    endpoint.receive(
                         socket.local_addr().expect("bound"),
                         remote,
                         &buffer[..length],
@@ -110,13 +110,13 @@ pub(crate) fn run_until<E: End, T>(
         }
         assert!(
             Instant::now() < deadline,
-            "timed out waiting for the expected event; received {said:?}"
+            "timed out waiting for the expected event; received {other_events:?}"
         );
     }
 }
 
-fn send_all<E: End>(end: &mut E, sockets: &[UdpSocket]) {
-    while let Some(transmit) = end.transmit() {
+fn send_all<E: Endpoint>(endpoint: &mut E, sockets: &[UdpSocket]) {
+    while let Some(transmit) = endpoint.transmit() {
         let socket = sockets
             .iter()
             .find(|socket| socket.local_addr().expect("bound") == transmit.local)

@@ -6,11 +6,11 @@ use std::time::Duration;
 use e2e::rig::Rig;
 
 /// Maximum time for members to notice a change on their key servers.
-pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the SPIs of all keys that a member holds.
 pub(crate) fn spis(rig: &Rig, member: &str) -> BTreeSet<String> {
-    let status = rig.member(member).expect("status");
+    let status = rig.member_status(member).expect("status");
     let keys = status["groups"][0]["trafficKeys"].as_array();
     let spis = keys.into_iter().flatten().map(|key| key["spi"].to_string());
     spis.collect()
@@ -21,11 +21,11 @@ pub(crate) fn spis(rig: &Rig, member: &str) -> BTreeSet<String> {
 pub(crate) fn assert_cut_off(rig: &Rig, evicted: &str) {
     Rig::wait_for(
         "the keys of the evicted member to be retired",
-        LIMIT,
+        TIMEOUT,
         || {
-            let held = spis(rig, evicted);
-            let ended = ["m-1", "m-2"].map(|member| spis(rig, member).is_disjoint(&held));
-            Ok((ended == [true; 2]).then_some(()))
+            let evicted_spis = spis(rig, evicted);
+            let retired = ["m-1", "m-2"].map(|member| spis(rig, member).is_disjoint(&evicted_spis));
+            Ok((retired == [true; 2]).then_some(()))
         },
     )
     .expect("the eviction takes effect");

@@ -4,42 +4,42 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::namespaces::inside;
+use super::namespaces::run_in_netns;
 
 /// A TCP proxy that accepts connections on a loopback address until it is dropped.
-pub(crate) struct Forward {
+pub(crate) struct PortForward {
     namespace: String,
     address: SocketAddr,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
 }
 
-impl Forward {
+impl PortForward {
     /// Listens on a free loopback port in the namespace `near`, and forwards connections to the
     /// loopback `port` in the namespace `far`.
     pub(crate) fn open(near: &str, far: &str, port: u16) -> Self {
-        let listener = inside(near, || {
+        let listener = run_in_netns(near, || {
             TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port")
         });
         let address = listener.local_addr().expect("bound");
-        let over = Arc::new(AtomicBool::new(false));
-        let (ended, far) = (over.clone(), far.to_owned());
+        let stopped = Arc::new(AtomicBool::new(false));
+        let (stop_flag, far) = (stopped.clone(), far.to_owned());
         std::thread::spawn(move || {
             for near in listener.incoming().map_while(Result::ok) {
-                if ended.load(Ordering::Relaxed) {
+                if stop_flag.load(Ordering::Relaxed) {
                     return;
                 }
                 // If the target is not listening, close the client connection without a response.
-                if let Ok(far) = inside(&far, move || {
+                if let Ok(far) = run_in_netns(&far, move || {
                     TcpStream::connect((Ipv4Addr::LOCALHOST, port))
                 }) {
-                    carry(near, far);
+                    spawn_relay(near, far);
                 }
             }
         });
         Self {
             namespace: near.to_owned(),
             address,
-            over,
+            stopped,
         }
     }
 
@@ -49,17 +49,19 @@ impl Forward {
     }
 }
 
-impl Drop for Forward {
+impl Drop for PortForward {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         let address = self.address;
         // Connect once to wake the accept loop, so that it sees the stop flag.
-        drop(inside(&self.namespace, move || TcpStream::connect(address)));
+        drop(run_in_netns(&self.namespace, move || {
+            TcpStream::connect(address)
+        }));
     }
 }
 
 /// Copies bytes in both directions until either stream is closed.
-fn carry(near: TcpStream, far: TcpStream) {
+fn spawn_relay(near: TcpStream, far: TcpStream) {
     let [near, far] = [near, far].map(Arc::new);
     for (from, to) in [(near.clone(), far.clone()), (far, near)] {
         std::thread::spawn(move || {

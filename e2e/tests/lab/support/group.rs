@@ -13,30 +13,30 @@ use gikev2::wire::{
 /// SPI of the Rekey SA.
 pub(crate) const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
 /// SPI of the data SA that the rekey deletes.
-pub(crate) const OLD: Spi = Spi(0xc0ff_ee01);
-pub(crate) const NEW: Spi = Spi(0xc0ff_ee02);
+pub(crate) const OLD_SPI: Spi = Spi(0xc0ff_ee01);
+pub(crate) const NEW_SPI: Spi = Spi(0xc0ff_ee02);
 /// Message ID of the rekey.
 pub(crate) const MESSAGE_ID: u32 = 7;
 
 /// Returns `length` bytes that count up from `first`.
-fn counting(first: u8, length: u8) -> Vec<u8> {
+fn sequential_bytes(first: u8, length: u8) -> Vec<u8> {
     (0..length).map(|step| first.wrapping_add(step)).collect()
 }
 
 /// Returns the keying material of the Rekey SA: GSK_e (a 32-byte key and a 4-byte salt), followed
 /// by GSK_w.
 pub(crate) fn rekey_material() -> Vec<u8> {
-    counting(0, 68)
+    sequential_bytes(0, 68)
 }
 
 /// Returns the key and salt of a data SA.
 pub(crate) fn data_material() -> Vec<u8> {
-    counting(0x80, 36)
+    sequential_bytes(0x80, 36)
 }
 
 /// Returns the policy of an AES-GCM-256 ESP SA that covers all IPv4 traffic.
 pub(crate) fn data_policy(spi: Spi) -> SaPolicy {
-    let everything = || TrafficSelector::addresses(AddressRange::ANY_V4);
+    let everything = || TrafficSelector::from_addresses(AddressRange::ANY_V4);
     let transforms = vec![
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
         Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -47,9 +47,9 @@ pub(crate) fn data_policy(spi: Spi) -> SaPolicy {
 }
 
 /// Builds the GSA_REKEY datagrams that replace [`OLD_SPI`] with [`NEW_SPI`].
-pub(crate) fn rekey(signer: &dyn Signer, fragment_size: usize) -> Vec<Vec<u8>> {
+pub(crate) fn build_rekey(signer: &dyn Signer, fragment_size: usize) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
-        policies: vec![data_policy(NEW)],
+        policies: vec![data_policy(NEW_SPI)],
         group_wide: Some(GroupWidePolicy {
             activation_delay_seconds: Some(10),
             ..GroupWidePolicy::default()
@@ -61,12 +61,12 @@ pub(crate) fn rekey(signer: &dyn Signer, fragment_size: usize) -> Vec<Vec<u8>> {
         message_id: MESSAGE_ID,
         gsa: Some(&gsa),
         keys: KeyUpdate {
-            data: vec![(NEW, &key)],
+            data: vec![(NEW_SPI, &key)],
             ..KeyUpdate::default()
         },
         deletes: &[Delete::Data {
             protocol: ProtocolId::ESP,
-            spis: vec![OLD],
+            spis: vec![OLD_SPI],
         }],
         notifies: &[],
     };

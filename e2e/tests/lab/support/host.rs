@@ -12,8 +12,8 @@ impl Host {
     pub(crate) fn new(name: &str) -> Self {
         // Ignore errors, because the namespace usually does not exist.
         let _ = Command::new("ip").args(["netns", "delete", name]).output();
-        let made = Command::new("ip").args(["netns", "add", name]).status();
-        assert!(made.expect("ip").success());
+        let created = Command::new("ip").args(["netns", "add", name]).status();
+        assert!(created.expect("ip").success());
         Self(name.to_owned())
     }
 }
@@ -27,17 +27,17 @@ impl Drop for Host {
 }
 
 /// Runs a space-separated command line on a lab node or in the core.
-pub(crate) fn run(rig: &Rig, node: &str, line: &str) {
-    let words: Vec<&str> = line.split(' ').collect();
-    rig.run(node, &words).expect(line);
+pub(crate) fn run_on_node(rig: &Rig, node: &str, line: &str) {
+    let args: Vec<&str> = line.split(' ').collect();
+    rig.run(node, &args).expect(line);
 }
 
 /// Runs a command line on a host.
-pub(crate) fn at(host: &Host, line: &str) {
-    let words = line.split(' ');
+pub(crate) fn run_on_host(host: &Host, line: &str) {
+    let args = line.split(' ');
     let output = Command::new("ip")
         .args(["netns", "exec", &host.0])
-        .args(words)
+        .args(args)
         .output();
     let output = output.expect("ip");
     assert!(output.status.success(), "{line}: {output:?}");

@@ -12,45 +12,45 @@ use rcgen::{
 };
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum KeyType {
     Rsa,
     /// An ECDSA key on the P-256 curve.
     EcdsaP256,
 }
 
-fn key_pair(kind: Kind) -> KeyPair {
-    match kind {
-        Kind::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
-        Kind::EcdsaP256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
+fn key_pair(key_type: KeyType) -> KeyPair {
+    match key_type {
+        KeyType::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
+        KeyType::EcdsaP256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
     }
     .expect("a key pair")
 }
 
-fn valid(mut parameters: CertificateParams, name: &str) -> CertificateParams {
+fn with_name_and_validity(mut parameters: CertificateParams, name: &str) -> CertificateParams {
     parameters.distinguished_name.push(DnType::CommonName, name);
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2044, 1, 1);
     parameters
 }
 
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 /// An issued certificate and its private key.
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     key: KeyPair,
     certificate: rcgen::Certificate,
 }
 
-impl Authority {
+impl TestCa {
     pub(crate) fn new() -> Self {
         let name = "authority of the interoperability tests";
-        let mut parameters = valid(
+        let mut parameters = with_name_and_validity(
             CertificateParams::new(Vec::new()).expect("parameters"),
             name,
         );
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(
-            CertifiedIssuer::self_signed(parameters, key_pair(Kind::EcdsaP256))
+            CertifiedIssuer::self_signed(parameters, key_pair(KeyType::EcdsaP256))
                 .expect("a certificate"),
         )
     }
@@ -60,43 +60,53 @@ impl Authority {
     }
 
     /// Issues a certificate with `name` as its subject alternative name.
-    pub(crate) fn issue(&self, name: &str, kind: Kind) -> Issued {
-        self.issue_with(name, kind, None)
+    pub(crate) fn issue(&self, name: &str, key_type: KeyType) -> IssuedCertificate {
+        self.issue_inner(name, key_type, None)
     }
 
     /// Issues a certificate for `name` that expires `lifetime` from now.
-    pub(crate) fn issue_for(&self, name: &str, kind: Kind, life: Duration) -> Issued {
-        self.issue_with(name, kind, Some(life))
+    pub(crate) fn issue_with_lifetime(
+        &self,
+        name: &str,
+        key_type: KeyType,
+        lifetime: Duration,
+    ) -> IssuedCertificate {
+        self.issue_inner(name, key_type, Some(lifetime))
     }
 
-    fn issue_with(&self, name: &str, kind: Kind, life: Option<Duration>) -> Issued {
-        let key = key_pair(kind);
-        let mut parameters = valid(
+    fn issue_inner(
+        &self,
+        name: &str,
+        key_type: KeyType,
+        lifetime: Option<Duration>,
+    ) -> IssuedCertificate {
+        let key = key_pair(key_type);
+        let mut parameters = with_name_and_validity(
             CertificateParams::new(vec![name.to_owned()]).expect("parameters"),
             name,
         );
-        if let Some(life) = life {
+        if let Some(lifetime) = lifetime {
             let now = UNIX_EPOCH.elapsed().expect("a clock");
-            parameters.not_after = date_time_ymd(1970, 1, 1) + now + life;
+            parameters.not_after = date_time_ymd(1970, 1, 1) + now + lifetime;
         }
         let certificate = parameters.signed_by(&key, &self.0).expect("a certificate");
-        Issued { key, certificate }
+        IssuedCertificate { key, certificate }
     }
 
     /// Issues G-IKEv2 certificate credentials for the identity `name`.
-    pub(crate) fn credentials(&self, name: &str, kind: Kind) -> CertificateCredentials {
-        self.credentials_of(&self.issue(name, kind))
+    pub(crate) fn credentials(&self, name: &str, key_type: KeyType) -> CertificateCredentials {
+        self.build_credentials(&self.issue(name, key_type))
     }
 
     /// Issues GDOI phase 1 credentials with an RSA certificate for the identity `name`.
     pub(crate) fn credentials_for_gdoi(&self, name: &str) -> gdoi::phase1::Credentials {
-        let issued = self.issue(name, Kind::Rsa);
+        let issued = self.issue(name, KeyType::Rsa);
         let identity = gikev2::wire::Identification::fqdn(name);
-        let (own, key) = (self.credentials_of(&issued), issued.key.serialized_der());
-        gdoi::phase1::Credentials::new(identity, &own, key).expect("an RSA key")
+        let (credentials, key) = (self.build_credentials(&issued), issued.key.serialized_der());
+        gdoi::phase1::Credentials::new(identity, &credentials, key).expect("an RSA key")
     }
 
-    fn credentials_of(&self, issued: &Issued) -> CertificateCredentials {
+    fn build_credentials(&self, issued: &IssuedCertificate) -> CertificateCredentials {
         CertificateCredentials {
             chain: vec![issued.certificate.der().to_vec()],
             signer: Arc::new(
@@ -109,7 +119,7 @@ impl Authority {
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     pub(crate) fn pem(&self) -> String {
         self.certificate.pem()
     }

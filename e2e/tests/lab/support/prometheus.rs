@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use testbed::state::{Node, NodeRole};
 
-use super::forward::Forward;
+use super::forward::PortForward;
 
 /// The address on which Prometheus listens in the lab's core network namespace.
-const ADDRESS: &str = "127.0.0.1:9090";
+const LISTEN_ADDRESS: &str = "127.0.0.1:9090";
 /// Maximum time to wait for a query result or an alert.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Divisor for the `for` durations of the chart's alerts. It turns minutes into seconds.
-const PATIENCE: u32 = 60;
+const FOR_DURATION_DIVISOR: u32 = 60;
 /// Divisor for the range selectors in alert expressions. Ranges must stay longer than the
 /// five-second interval at which a member polls its kernel counters.
-const RANGE: u32 = 20;
+const RANGE_DIVISOR: u32 = 20;
 /// A set of firing alerts, each formatted as `<alert name> of <label value>`.
-pub(crate) type Firing = BTreeSet<String>;
+pub(crate) type FiringAlerts = BTreeSet<String>;
 
 /// A Prometheus process that scrapes all key servers and members of a lab and evaluates the chart's
 /// alerts.
@@ -31,7 +31,7 @@ pub(crate) struct Prometheus {
     process: Child,
     directory: TempDir,
     /// One proxy per node, because the metrics endpoints listen only on loopback.
-    forwards: Vec<Forward>,
+    forwards: Vec<PortForward>,
 }
 
 impl Prometheus {
@@ -40,13 +40,13 @@ impl Prometheus {
         let core = rig.lab.lab_name().core_namespace();
         let directory = tempfile::tempdir().expect("a directory");
         let rules = directory.path().join("rules.json");
-        fs::write(&rules, faster_rules().to_string()).expect("written");
+        fs::write(&rules, scaled_rules().to_string()).expect("written");
         let mut forwards = Vec::new();
-        for (job, role, port) in jobs() {
+        for (job, role, port) in scrape_jobs() {
             let nodes = rig.lab.nodes.iter().filter(|node| node.role == role);
             let targets = nodes.map(|node| {
-                let forward = Forward::open(&core, &node.namespace, port);
-                let target = target(node, &forward);
+                let forward = PortForward::open(&core, &node.namespace, port);
+                let target = scrape_target(node, &forward);
                 forwards.push(forward);
                 target
             });
@@ -58,7 +58,7 @@ impl Prometheus {
                 "scrape_interval": "500ms", "scrape_timeout": "500ms", "evaluation_interval": "500ms",
             },
             "rule_files": [rules],
-            "scrape_configs": jobs().map(|(job, ..)| json!({
+            "scrape_configs": scrape_jobs().map(|(job, ..)| json!({
                 "job_name": job,
                 "file_sd_configs": [{ "files": [directory.path().join(format!("{job}.json"))] }],
             })),
@@ -73,7 +73,7 @@ impl Prometheus {
                 "--storage.tsdb.path={}",
                 directory.path().join("data").display()
             ))
-            .arg(format!("--web.listen-address={ADDRESS}"))
+            .arg(format!("--web.listen-address={LISTEN_ADDRESS}"))
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
@@ -83,18 +83,18 @@ impl Prometheus {
             directory,
             forwards,
         };
-        this.until(rig, &format!("sum(up) == {}", this.forwards.len()));
+        this.wait_for_result(rig, &format!("sum(up) == {}", this.forwards.len()));
         this
     }
 
     /// Removes all targets of `job` from service discovery.
-    pub(crate) fn forget(&self, job: &str) {
+    pub(crate) fn remove_targets(&self, job: &str) {
         write_targets(self.directory.path(), job, &[]);
     }
 
     /// Waits until a PromQL expression returns a non-empty result.
-    pub(crate) fn until(&self, rig: &Rig, expression: &str) {
-        let found = Rig::wait_for(expression, LIMIT, || {
+    pub(crate) fn wait_for_result(&self, rig: &Rig, expression: &str) {
+        let found = Rig::wait_for(expression, TIMEOUT, || {
             Ok(Some(query(rig, expression)?).filter(|found| !found.is_empty()))
         });
         if let Err(error) = found {
@@ -104,12 +104,12 @@ impl Prometheus {
     }
 
     /// Waits until exactly the `expected` alerts are firing.
-    pub(crate) fn until_firing(&self, rig: &Rig, expected: &[&str]) {
-        let expected: Firing = expected.iter().map(|alert| (*alert).to_owned()).collect();
-        let mut last = Firing::new();
-        let what = format!("{expected:?}, and nothing else");
-        let found = Rig::wait_for(&what, LIMIT, || {
-            last = firing(rig)?;
+    pub(crate) fn wait_for_alerts(&self, rig: &Rig, expected: &[&str]) {
+        let expected: FiringAlerts = expected.iter().map(|alert| (*alert).to_owned()).collect();
+        let mut last = FiringAlerts::new();
+        let description = format!("{expected:?}, and nothing else");
+        let found = Rig::wait_for(&description, TIMEOUT, || {
+            last = firing_alerts(rig)?;
             // The lab's volumes are on this machine's disk, which may really be nearly full.
             let full =
                 "getvpn_keyserver_volume_free_octets / getvpn_keyserver_volume_size_octets < 0.1";
@@ -131,14 +131,14 @@ impl Drop for Prometheus {
 }
 
 /// Returns the scrape jobs that the alerts refer to, each with its node role and metrics port.
-fn jobs() -> [(&'static str, NodeRole, u16); 2] {
+fn scrape_jobs() -> [(&'static str, NodeRole, u16); 2] {
     [
         ("getvpn-key-servers", NodeRole::KeyServer, 9445),
         ("getvpn-members", NodeRole::Member, 9446),
     ]
 }
 
-fn target(node: &Node, forward: &Forward) -> Value {
+fn scrape_target(node: &Node, forward: &PortForward) -> Value {
     let mut labels = json!({ "instance": node.name });
     if node.role == NodeRole::KeyServer {
         labels["key_servers"] = json!("main");
@@ -155,27 +155,27 @@ fn write_targets(directory: &Path, job: &str, targets: &[Value]) {
 }
 
 fn query(rig: &Rig, expression: &str) -> anyhow::Result<Vec<Value>> {
-    let server = format!("http://{ADDRESS}");
+    let server = format!("http://{LISTEN_ADDRESS}");
     let command = [
         "promtool", "query", "instant", "-o", "json", &server, expression,
     ];
     Ok(serde_json::from_str(&rig.run("core", &command)?)?)
 }
 
-fn firing(rig: &Rig) -> anyhow::Result<Firing> {
+fn firing_alerts(rig: &Rig) -> anyhow::Result<FiringAlerts> {
     let alerts = query(rig, "ALERTS{alertstate=\"firing\"}")?;
     let described = alerts.iter().map(|alert| {
         let labels = &alert["metric"];
-        let whom = ["instance", "key_servers", "group"];
-        let whom = whom.iter().find_map(|label| labels[label].as_str());
+        let subject = ["instance", "key_servers", "group"];
+        let subject = subject.iter().find_map(|label| labels[label].as_str());
         let name = labels["alertname"].as_str().unwrap_or_default();
-        format!("{name} of {}", whom.unwrap_or("all"))
+        format!("{name} of {}", subject.unwrap_or("all"))
     });
     Ok(described.collect())
 }
 
 /// Returns the chart's alerting rules with shortened durations.
-fn faster_rules() -> Value {
+fn scaled_rules() -> Value {
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../charts/getvpn/monitoring/alerts.yaml");
     let text = fs::read_to_string(file).expect("the alerts");
@@ -186,21 +186,21 @@ fn faster_rules() -> Value {
         .flat_map(|group| group["rules"].as_array_mut().expect("rules"))
     {
         if let Some(duration) = rule["for"].as_str() {
-            rule["for"] = json!(shorter(duration, PATIENCE));
+            rule["for"] = json!(scale_duration(duration, FOR_DURATION_DIVISOR));
         }
         let expression = rule["expr"].as_str().expect("an expression");
         let mut parts = expression.split('[');
-        let mut quick = parts.next().unwrap_or_default().to_owned();
+        let mut scaled = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let (range, rest) = part.split_once(']').expect("a closing bracket");
-            quick.push_str(&format!("[{}]{rest}", shorter(range, RANGE)));
+            scaled.push_str(&format!("[{}]{rest}", scale_duration(range, RANGE_DIVISOR)));
         }
-        rule["expr"] = json!(quick);
+        rule["expr"] = json!(scaled);
     }
     rules
 }
 
-fn shorter(duration: &str, divisor: u32) -> String {
+fn scale_duration(duration: &str, divisor: u32) -> String {
     let (count, unit) = duration.split_at(duration.len() - 1);
     let seconds = match unit {
         "m" => 60,

@@ -47,16 +47,16 @@ pub(crate) fn dissect(
 /// Writes a capture of IP packets, without link headers.
 fn write_pcap(file: &Path, packets: &[Vec<u8>]) {
     const LINKTYPE_RAW: u32 = 101;
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     for word in [0xa1b2_c3d4, 0x0004_0002, 0, 0, 65_535, LINKTYPE_RAW] {
-        octets.extend_from_slice(&u32::to_le_bytes(word));
+        bytes.extend_from_slice(&u32::to_le_bytes(word));
     }
     for (seconds, packet) in (0u32..).zip(packets) {
         let length = u32::try_from(packet.len()).expect("a packet");
         for word in [seconds, 0, length, length] {
-            octets.extend_from_slice(&word.to_le_bytes());
+            bytes.extend_from_slice(&word.to_le_bytes());
         }
-        octets.extend_from_slice(packet);
+        bytes.extend_from_slice(packet);
     }
-    fs::write(file, octets).expect("a capture file");
+    fs::write(file, bytes).expect("a capture file");
 }

@@ -6,19 +6,19 @@ use std::time::Instant;
 use gikev2::crypto::digest::sha256;
 use gikev2::wire::{RekeySpi, Spi};
 
-use super::{Held, Receiver};
-use crate::group_keys::{self, Extent};
-use crate::push::{PushError, SIGNED, acknowledgement};
+use super::{KekState, Receiver};
+use crate::group_keys::{self, DownloadKind};
+use crate::push::{PushError, SIGNATURE_PREFIX, acknowledgement};
 use crate::wire::{
-    Delete, End, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload, PayloadType,
-    Payloads, Traffic,
+    Delete, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload, PayloadType, Payloads,
+    TekSelector, Trailer,
 };
 
 /// Result of successfully processing a PUSH datagram.
 #[derive(Debug)]
-pub enum Received {
+pub enum PushOutcome {
     /// A new, authenticated PUSH that the caller must apply.
-    Accepted(Box<Accepted>),
+    Accepted(Box<AcceptedPush>),
     /// A retransmission of the last PUSH under its KEK. No state changes.
     Duplicate {
         /// Acknowledgement to resend, in the same way as for an [`AcceptedPush`].
@@ -28,7 +28,7 @@ pub enum Received {
 
 /// An authenticated and fully validated PUSH.
 #[derive(Debug)]
-pub struct Accepted {
+pub struct AcceptedPush {
     /// SPI of the KEK that encrypted the message.
     pub spi: RekeySpi,
     /// Sequence number of the message.
@@ -64,49 +64,51 @@ impl Receiver {
     /// # Errors
     /// [`PushError`] if the message is rejected. The receiver is unchanged unless the variant
     /// documents otherwise.
-    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<Received, PushError> {
+    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<PushOutcome, PushError> {
         let header = Header::parse(message).map_err(|_| PushError::Header)?;
         if header.exchange != ExchangeType::GROUPKEY_PUSH || !header.is_encrypted() {
             return Err(PushError::Header);
         }
         let index = self
-            .position(header.cookies.spi())
+            .kek_index(header.cookies.spi())
             .ok_or(PushError::UnknownSpi)?;
-        let held = self.keks.get_mut(index).ok_or(PushError::UnknownSpi)?;
-        if let Some((number, applied)) = held.applied
+        let state = self.keks.get_mut(index).ok_or(PushError::UnknownSpi)?;
+        if let Some((sequence, applied)) = state.last_applied
             && applied == sha256(&[message])
         {
-            return Ok(Received::Duplicate {
-                acknowledgement: self.acknowledge(index, number),
+            return Ok(PushOutcome::Duplicate {
+                acknowledgement: self.build_acknowledgement(index, sequence),
             });
         }
-        if held.deleted || held.is_over(now) {
+        if state.deleted || state.is_past_retention(now) {
             return Err(PushError::UnknownSpi);
         }
         let encrypted = message.get(HEADER_LENGTH..).unwrap_or_default();
-        let decrypted = held.kek.key.decrypt(&held.kek.iv, encrypted);
-        let octets = decrypted.ok_or(PushError::Malformed)?;
-        let payloads = Payloads::parse(header.next_payload, &octets, HEADER_LENGTH, End::Padded)
-            .map_err(|_| PushError::Malformed)?;
-        let number = held.verify(&header, message.len(), &payloads)?;
+        let decrypted = state.kek.key.decrypt(&state.kek.iv, encrypted);
+        let bytes = decrypted.ok_or(PushError::Malformed)?;
+        let payloads =
+            Payloads::parse(header.next_payload, &bytes, HEADER_LENGTH, Trailer::Padding)
+                .map_err(|_| PushError::Malformed)?;
+        let sequence = state.verify(&header, message.len(), &payloads)?;
         // The signature is valid, so consume the sequence number even if the content is rejected
         // below.
-        held.last = Some(number);
-        let content = self.read(now, index, &payloads);
-        let content = content.inspect_err(|_| self.refused = Traffic::named_in(&payloads))?;
-        Ok(Received::Accepted(Box::new(
-            self.apply(now, index, number, message, content),
+        state.last_sequence = Some(sequence);
+        let content = self.parse_content(now, index, &payloads);
+        let content = content
+            .inspect_err(|_| self.rejected_traffic = TekSelector::from_payloads(&payloads))?;
+        Ok(PushOutcome::Accepted(Box::new(
+            self.apply(now, index, sequence, message, content),
         )))
     }
 
     /// Parses and validates an authenticated PUSH without changing any state.
-    fn read(
+    fn parse_content(
         &self,
         now: Instant,
         index: usize,
         payloads: &Payloads<'_>,
-    ) -> Result<Content, PushError> {
-        payloads.only(
+    ) -> Result<PushContent, PushError> {
+        payloads.check_types(
             &[
                 PayloadType::SEQUENCE_NUMBER,
                 PayloadType::DELETE,
@@ -125,12 +127,16 @@ impl Receiver {
         let keys = payloads.at_most_one(PayloadType::KEY_DOWNLOAD)?;
         let keys = keys.as_ref().map(KeyDownload::parse).transpose()?;
         let keys = keys.unwrap_or_default();
-        let nothing = GroupPolicy::default();
-        group_keys::check(policy.as_ref().unwrap_or(&nothing), &keys, Extent::Changes)
-            .map_err(PushError::Content)?;
+        let empty_policy = GroupPolicy::default();
+        group_keys::validate(
+            policy.as_ref().unwrap_or(&empty_policy),
+            &keys,
+            DownloadKind::Incremental,
+        )
+        .map_err(PushError::Content)?;
         let new_kek = match policy.as_ref().and_then(|policy| policy.kek.as_ref()) {
             None => None,
-            Some(kek) => match (self.position(kek.spi), &keys.kek) {
+            Some(kek) => match (self.kek_index(kek.spi), &keys.kek) {
                 (Some(known), Some(keys)) => {
                     let known = self.keks.get(known);
                     if !known.is_some_and(|known| known.kek.matches(&keys.iv_and_key)) {
@@ -143,12 +149,12 @@ impl Receiver {
                 (Some(_), None) => None,
                 (None, None) => return Err(PushError::Content("the new KEK has no key packet")),
                 (None, Some(keys)) => {
-                    let inherited = self.keks.get(index).map(|held| &held.signature_key);
-                    Some(Held::new(now, kek, keys, inherited).map_err(PushError::Content)?)
+                    let inherited = self.keks.get(index).map(|state| &state.signature_key);
+                    Some(KekState::new(now, kek, keys, inherited).map_err(PushError::Content)?)
                 }
             },
         };
-        Ok(Content {
+        Ok(PushContent {
             deletes,
             policy,
             keys,
@@ -161,15 +167,15 @@ impl Receiver {
         &mut self,
         now: Instant,
         index: usize,
-        number: u32,
+        sequence: u32,
         message: &[u8],
-        content: Content,
-    ) -> Accepted {
+        content: PushContent,
+    ) -> AcceptedPush {
         // Build the acknowledgement first, because installing a KEK may invalidate `index`.
-        let acknowledgement = self.acknowledge(index, number);
-        let spi = self.keks.get_mut(index).map(|held| {
-            held.applied = Some((number, sha256(&[message])));
-            held.kek.spi
+        let acknowledgement = self.build_acknowledgement(index, sequence);
+        let spi = self.keks.get_mut(index).map(|state| {
+            state.last_applied = Some((sequence, sha256(&[message])));
+            state.kek.spi
         });
         let mut deletes = Deletes::default();
         for delete in content.deletes {
@@ -181,22 +187,22 @@ impl Receiver {
                 Delete::Keks(spis) => self
                     .keks
                     .iter_mut()
-                    .filter(|held| spis.contains(&held.kek.spi) || spis.contains(&RekeySpi::ZERO))
-                    .for_each(|held| {
-                        held.deleted = true;
-                        held.end = held.end.min(now);
+                    .filter(|state| spis.contains(&state.kek.spi) || spis.contains(&RekeySpi::ZERO))
+                    .for_each(|state| {
+                        state.deleted = true;
+                        state.expires_at = state.expires_at.min(now);
                     }),
                 Delete::Associations(_) => {}
             }
         }
-        let installed = content.new_kek.as_ref().map(|held| held.kek.spi);
+        let installed = content.new_kek.as_ref().map(|state| state.kek.spi);
         if let Some(new) = content.new_kek {
             self.install(new);
         }
-        deletes.no_kek = self.current().is_none();
-        Accepted {
+        deletes.no_kek = self.active_kek().is_none();
+        AcceptedPush {
             spi: spi.unwrap_or(RekeySpi::ZERO),
-            sequence: number,
+            sequence: sequence,
             policy: content.policy,
             keys: content.keys,
             new_kek: installed,
@@ -205,21 +211,21 @@ impl Receiver {
         }
     }
 
-    fn acknowledge(&self, index: usize, number: u32) -> Option<Vec<u8>> {
-        let held = self.keks.get(index).filter(|held| held.acknowledged)?;
-        acknowledgement::build(&held.kek, number, &self.identity).ok()
+    fn build_acknowledgement(&self, index: usize, sequence: u32) -> Option<Vec<u8>> {
+        let state = self.keks.get(index).filter(|state| state.ack_requested)?;
+        acknowledgement::build(&state.kek, sequence, &self.identity).ok()
     }
 }
 
 /// Validated content of an authenticated PUSH.
-struct Content {
+struct PushContent {
     deletes: Vec<Delete>,
     policy: Option<GroupPolicy>,
     keys: KeyDownload,
-    new_kek: Option<Held>,
+    new_kek: Option<KekState>,
 }
 
-impl Held {
+impl KekState {
     /// Checks a PUSH for replay, verifies its signature and returns its sequence number.
     fn verify(
         &self,
@@ -233,28 +239,28 @@ impl Held {
             .filter(|last| last.payload_type == PayloadType::SIGNATURE)
             .filter(|_| first == Some(PayloadType::SEQUENCE_NUMBER))
             .ok_or(PushError::Malformed)?;
-        let number = payloads
+        let sequence = payloads
             .sequence_number()
             .map_err(|_| PushError::Malformed)?;
-        if let Some(last) = self.last.filter(|last| number <= *last) {
+        if let Some(last) = self.last_sequence.filter(|last| sequence <= *last) {
             return Err(PushError::Replayed {
-                sequence: number,
+                sequence: sequence,
                 last,
             });
         }
-        let octets = payloads.octets();
-        let signed = octets.len().saturating_sub(signature.octets.len());
-        let signed = octets.get(..signed).unwrap_or_default();
+        let bytes = payloads.as_bytes();
+        let signed = bytes.len().saturating_sub(signature.bytes.len());
+        let signed = bytes.get(..signed).unwrap_or_default();
         // RFC 6407 §4 does not specify whether the signed header length includes the padding, so
         // try both.
-        let lengths = [HEADER_LENGTH.saturating_add(octets.len()), length];
+        let lengths = [HEADER_LENGTH.saturating_add(bytes.len()), length];
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {
-                let parts: [&[u8]; 3] = [SIGNED, &header, signed];
+                let parts: [&[u8]; 3] = [SIGNATURE_PREFIX, &header, signed];
                 self.signature_key
-                    .verifies(self.signature_hash, &parts, signature.body())
+                    .verify(self.signature_hash, &parts, signature.body())
             })
         });
-        valid.then_some(number).ok_or(PushError::Signature)
+        valid.then_some(sequence).ok_or(PushError::Signature)
     }
 }

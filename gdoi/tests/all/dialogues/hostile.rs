@@ -4,15 +4,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gdoi::initiator;
-use gdoi::wire::{Chain, Cookies, ExchangeType, Header, Notification, NotifyType, PayloadType};
+use gdoi::wire::{
+    Cookies, ExchangeType, Header, Notification, NotifyType, PayloadChain, PayloadType,
+};
 use gikev2::wire::IkeSpi;
 
 use crate::support::{Pair, member_address, member_config, server_config};
 
 #[test]
-fn no_changed_bit_in_an_encrypted_message_gets_an_answer() {
+fn corrupted_encrypted_messages_get_no_response() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     let wire = pair.wire.clone();
     // Flip bits throughout the body of each encrypted request.
     for number in [4, 6, 8] {
@@ -25,72 +27,76 @@ fn no_changed_bit_in_an_encrypted_message_gets_an_answer() {
         let (_, message) = fresh.wire[number].clone();
         assert_eq!(message, wire[number].1);
         let before = fresh.wire.len();
-        for at in (28..message.len()).step_by(7) {
-            let mut damaged = message.clone();
-            damaged[at] ^= 0x10;
-            fresh.inject_to_server(member_address(), &damaged);
-            fresh.collect();
-            assert_eq!(fresh.wire.len(), before, "byte {at} of message {number}");
+        for offset in (28..message.len()).step_by(7) {
+            let mut corrupted = message.clone();
+            corrupted[offset] ^= 0x10;
+            fresh.inject_to_server(member_address(), &corrupted);
+            fresh.drain_outputs();
+            assert_eq!(
+                fresh.wire.len(),
+                before,
+                "byte {offset} of message {number}"
+            );
         }
-        fresh.registered();
+        fresh.expect_registration();
     }
 }
 
 #[test]
-fn an_address_without_a_key_hears_nothing_and_leaves_no_state() {
+fn unknown_address_gets_no_response_and_creates_no_state() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.collect();
-    let opening = pair.wire[0].1.clone();
-    pair.inject_to_server(SocketAddr::from(([10, 1, 0, 3], 848)), &opening);
-    pair.collect();
+    pair.drain_outputs();
+    let first_message = pair.wire[0].1.clone();
+    pair.inject_to_server(SocketAddr::from(([10, 1, 0, 3], 848)), &first_message);
+    pair.drain_outputs();
     assert_eq!(pair.wire.len(), 1);
     assert_eq!(pair.server.association_counts(), (0, 0));
     assert_eq!(pair.rejections(), ["unknown_address"]);
 }
 
 #[test]
-fn aggressive_mode_is_refused_without_an_answer() {
+fn silently_rejects_aggressive_mode() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.collect();
-    let mut opening = pair.wire[0].1.clone();
-    opening[18] = ExchangeType::AGGRESSIVE_MODE.0;
-    pair.inject_to_server(member_address(), &opening);
-    pair.collect();
+    pair.drain_outputs();
+    let mut first_message = pair.wire[0].1.clone();
+    first_message[18] = ExchangeType::AGGRESSIVE_MODE.0;
+    pair.inject_to_server(member_address(), &first_message);
+    pair.drain_outputs();
     assert_eq!(pair.wire.len(), 1);
     assert_eq!(pair.rejections(), ["exchange"]);
 }
 
 #[test]
-fn half_open_associations_are_limited_and_end() {
+fn half_open_sas_are_limited_and_expire() {
     let mut server = server_config();
-    server.limits.half_open_per_source = 3;
+    server.limits.max_half_open_per_source = 3;
     let mut pair = Pair::new(member_config(), server);
-    pair.link.lost = 100;
-    pair.collect();
-    let opening = pair.wire[0].1.clone();
+    pair.link.loss_percent = 100;
+    pair.drain_outputs();
+    let first_message = pair.wire[0].1.clone();
     for number in 0..5 {
-        let mut other = opening.clone();
+        let mut other = first_message.clone();
         other[7] = number;
         pair.inject_to_server(member_address(), &other);
     }
     assert_eq!(pair.server.association_counts(), (3, 3));
-    pair.collect();
+    pair.drain_outputs();
     assert_eq!(pair.rejections(), ["half_open_limit", "half_open_limit"]);
     // After the grace period, a new request evicts the oldest half-open SA.
     pair.run_for(Duration::from_secs(3));
-    pair.inject_to_server(member_address(), &opening);
+    pair.inject_to_server(member_address(), &first_message);
     assert_eq!(pair.server.association_counts(), (3, 3));
     pair.run_for(Duration::from_secs(40));
     assert_eq!(pair.server.association_counts(), (0, 0));
 }
 
 #[test]
-fn an_error_in_clear_stops_nobody_and_explains_a_failure() {
+fn unencrypted_error_is_reported_but_does_not_abort() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.link.lost = 100;
-    pair.collect();
+    pair.link.loss_percent = 100;
+    pair.drain_outputs();
     let header = Header::parse(&pair.wire[0].1).expect("a header");
-    let mut chain = Chain::new();
+    let mut chain = PayloadChain::new();
     let notification = Notification {
         doi: 2,
         protocol: 1,
@@ -111,9 +117,9 @@ fn an_error_in_clear_stops_nobody_and_explains_a_failure() {
         exchange: ExchangeType::INFORMATIONAL,
         ..header
     };
-    pair.inject_to_member(&header.write_clear(&chain).expect("fits"));
+    pair.inject_to_member(&header.write_unencrypted(&chain).expect("fits"));
     assert!(!pair.member.is_closed());
-    let initiator::Event::Failed(error) = pair.outcome() else {
+    let initiator::Event::Failed(error) = pair.run_until_event() else {
         panic!("expected the registration to fail")
     };
     assert!(error.to_string().contains("NO-PROPOSAL-CHOSEN"), "{error}");

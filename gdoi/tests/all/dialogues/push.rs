@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use gdoi::crypto::{Encoding, HashAlgorithm, SigningKey};
+use gdoi::crypto::{DigestEncoding, HashAlgorithm, SigningKey};
 use gdoi::push::PushError;
 use gdoi::push::acknowledgement;
-use gdoi::push::receiver::{Accepted, Received, Receiver};
+use gdoi::push::receiver::{AcceptedPush, PushOutcome, Receiver};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload, TekKeys};
 use gikev2::wire::{Identification, RekeySpi, Spi};
@@ -20,9 +20,9 @@ const NEW_KEK: RekeySpi = RekeySpi([9; 16]);
 const NEW_TEK: Spi = Spi(0xabcd_0001);
 
 /// Returns the current time and a receiver that registered at sequence number 4.
-fn member() -> (Instant, Receiver) {
+fn registered_member() -> (Instant, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
-    let registration = pair.registered();
+    let registration = pair.expect_registration();
     let receiver = Receiver::from_registration(pair.now, &registration);
     (
         pair.now,
@@ -30,12 +30,18 @@ fn member() -> (Instant, Receiver) {
     )
 }
 
-fn usual() -> SigningKey {
-    signing_key(HashAlgorithm::Sha256, Encoding::DigestInfo)
+fn default_signing_key() -> SigningKey {
+    signing_key(HashAlgorithm::Sha256, DigestEncoding::DigestInfo)
 }
 
 fn build(spi: RekeySpi, message: &PushMessage<'_>) -> Vec<u8> {
-    sender::build(message, &kek(spi), &usual(), &mut SeededEntropy::new(3)).expect("a message")
+    sender::build(
+        message,
+        &kek(spi),
+        &default_signing_key(),
+        &mut SeededEntropy::new(3),
+    )
+    .expect("a message")
 }
 
 fn new_tek() -> (GroupPolicy, KeyDownload) {
@@ -50,16 +56,16 @@ fn new_tek() -> (GroupPolicy, KeyDownload) {
     (policy, keys)
 }
 
-fn accepted(received: Result<Received, PushError>) -> Box<Accepted> {
+fn expect_accepted(received: Result<PushOutcome, PushError>) -> Box<AcceptedPush> {
     match received {
-        Ok(Received::Accepted(accepted)) => accepted,
+        Ok(PushOutcome::Accepted(accepted)) => accepted,
         other => panic!("not accepted: {other:?}"),
     }
 }
 
 #[test]
-fn a_rekey_brings_a_tek_once_and_copies_are_acknowledged_again() {
-    let (now, mut member) = member();
+fn applies_rekey_once_and_acknowledges_duplicates() {
+    let (now, mut member) = registered_member();
     let (policy, keys) = new_tek();
     let datagram = build(
         KEK,
@@ -69,32 +75,32 @@ fn a_rekey_brings_a_tek_once_and_copies_are_acknowledged_again() {
             update: Some((&policy, &keys)),
         },
     );
-    assert!(member.owns(&datagram));
-    let first = accepted(member.handle(now, &datagram));
+    assert!(member.matches_message(&datagram));
+    let first = expect_accepted(member.handle(now, &datagram));
     assert_eq!((first.spi, first.sequence), (KEK, 5));
     assert_eq!(first.policy.as_ref(), Some(&policy));
     assert!(first.keys == keys);
     assert_eq!(first.deletes.teks, [TEK]);
     assert!(!first.deletes.all_teks && !first.deletes.no_kek);
 
-    let answer = first
+    let ack = first
         .acknowledgement
         .expect("the KEK policy requests acknowledgements");
-    let parsed = acknowledgement::parse(&answer).expect("well-formed");
+    let parsed = acknowledgement::parse(&ack).expect("well-formed");
     assert_eq!((parsed.spi, parsed.sequence), (KEK, 5));
-    let own = Identification::address(member_address().ip());
-    assert_eq!(parsed.identity, own);
+    let identity = Identification::address(member_address().ip());
+    assert_eq!(parsed.identity, identity);
     assert!(parsed.verify(&kek(KEK)));
     assert!(!parsed.verify(&kek(NEW_KEK)));
     match member.handle(now, &datagram) {
-        Ok(Received::Duplicate { acknowledgement }) => assert_eq!(acknowledgement, Some(answer)),
+        Ok(PushOutcome::Duplicate { acknowledgement }) => assert_eq!(acknowledgement, Some(ack)),
         other => panic!("not a duplicate: {other:?}"),
     }
 }
 
 #[test]
-fn numbers_rise_under_each_kek_and_a_new_one_may_begin_anywhere() {
-    let (now, mut member) = member();
+fn tracks_sequence_numbers_per_kek() {
+    let (now, mut member) = registered_member();
     let (policy, keys) = new_tek();
     let tek = |spi, sequence| {
         let update = Some((&policy, &keys));
@@ -111,7 +117,7 @@ fn numbers_rise_under_each_kek_and_a_new_one_may_begin_anywhere() {
         let replayed = member.handle(now, &tek(KEK, sequence)).err();
         assert_eq!(replayed, Some(PushError::Replayed { sequence, last }));
     }
-    accepted(member.handle(now, &tek(KEK, 9)));
+    expect_accepted(member.handle(now, &tek(KEK, 9)));
     let (sequence, last) = (8, 9);
     let late = member.handle(now, &tek(KEK, 8)).err();
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
@@ -133,28 +139,28 @@ fn numbers_rise_under_each_kek_and_a_new_one_may_begin_anywhere() {
     };
     let unknown = member.handle(now, &tek(NEW_KEK, 0)).err();
     assert_eq!(unknown, Some(PushError::UnknownSpi));
-    let new = accepted(member.handle(now, &build(KEK, &message)));
+    let new = expect_accepted(member.handle(now, &build(KEK, &message)));
     assert_eq!(new.new_kek, Some(NEW_KEK));
-    assert_eq!(member.current().map(|(spi, _)| spi), Some(NEW_KEK));
-    let first = accepted(member.handle(now, &tek(NEW_KEK, 0)));
+    assert_eq!(member.active_kek().map(|(spi, _)| spi), Some(NEW_KEK));
+    let first = expect_accepted(member.handle(now, &tek(NEW_KEK, 0)));
     assert_eq!(first.sequence, 0);
     // The old KEK remains usable until it is deleted.
-    accepted(member.handle(now, &tek(KEK, 11)));
+    expect_accepted(member.handle(now, &tek(KEK, 11)));
     let deletes = [Delete::Keks(vec![KEK])];
     let message = PushMessage {
         sequence: 1,
         deletes: &deletes,
         update: None,
     };
-    let deleted = accepted(member.handle(now, &build(NEW_KEK, &message)));
+    let deleted = expect_accepted(member.handle(now, &build(NEW_KEK, &message)));
     assert!(!deleted.deletes.no_kek);
     let gone = member.handle(now, &tek(KEK, 12)).err();
     assert_eq!(gone, Some(PushError::UnknownSpi));
 }
 
 #[test]
-fn a_clean_slate_is_acknowledged_and_leaves_no_kek() {
-    let (now, mut member) = member();
+fn delete_all_is_acknowledged_and_removes_every_kek() {
+    let (now, mut member) = registered_member();
     let deletes = [
         Delete::Teks(vec![Spi::ZERO]),
         Delete::Keks(vec![RekeySpi::ZERO]),
@@ -165,22 +171,22 @@ fn a_clean_slate_is_acknowledged_and_leaves_no_kek() {
         update: None,
     };
     let datagram = build(KEK, &message);
-    let all = accepted(member.handle(now, &datagram));
+    let all = expect_accepted(member.handle(now, &datagram));
     assert!(all.deletes.all_teks && all.deletes.no_kek);
     assert!(all.acknowledgement.is_some());
-    assert_eq!(member.current(), None);
+    assert_eq!(member.active_kek(), None);
     let copy = member.handle(now, &datagram);
     assert!(matches!(
         copy,
-        Ok(Received::Duplicate {
+        Ok(PushOutcome::Duplicate {
             acknowledgement: Some(_)
         })
     ));
 }
 
 #[test]
-fn no_changed_bit_is_accepted_or_uses_up_a_number() {
-    let (now, mut member) = member();
+fn rejects_corrupted_push_without_consuming_sequence_number() {
+    let (now, mut member) = registered_member();
     let (policy, keys) = new_tek();
     let update = Some((&policy, &keys));
     let message = PushMessage {
@@ -189,18 +195,18 @@ fn no_changed_bit_is_accepted_or_uses_up_a_number() {
         update,
     };
     let datagram = build(KEK, &message);
-    for at in (0..datagram.len()).step_by(3) {
-        let mut damaged = datagram.clone();
-        damaged[at] ^= 0x40;
-        let received = member.handle(now, &damaged);
-        assert!(received.is_err(), "byte {at}: {received:?}");
+    for offset in (0..datagram.len()).step_by(3) {
+        let mut corrupted = datagram.clone();
+        corrupted[offset] ^= 0x40;
+        let received = member.handle(now, &corrupted);
+        assert!(received.is_err(), "byte {offset}: {received:?}");
     }
-    accepted(member.handle(now, &datagram));
+    expect_accepted(member.handle(now, &datagram));
 }
 
 #[test]
-fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
-    let (now, mut member) = member();
+fn signature_must_use_hash_from_kek_policy() {
+    let (now, mut member) = registered_member();
     let deletes = [Delete::Teks(vec![TEK])];
     let signed = |sequence, key: &SigningKey| {
         let message = PushMessage {
@@ -211,12 +217,12 @@ fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
         sender::build(&message, &kek(KEK), key, &mut SeededEntropy::new(4)).expect("a message")
     };
     let sha1 = |encoding| signing_key(HashAlgorithm::Sha1, encoding);
-    for encoding in [Encoding::DigestInfo, Encoding::BareHash] {
-        let refused = member.handle(now, &signed(5, &sha1(encoding))).err();
-        assert_eq!(refused, Some(PushError::Signature));
+    for encoding in [DigestEncoding::DigestInfo, DigestEncoding::BareHash] {
+        let error = member.handle(now, &signed(5, &sha1(encoding))).err();
+        assert_eq!(error, Some(PushError::Signature));
     }
-    let bare = signing_key(HashAlgorithm::Sha256, Encoding::BareHash);
-    accepted(member.handle(now, &signed(5, &bare)));
+    let bare = signing_key(HashAlgorithm::Sha256, DigestEncoding::BareHash);
+    expect_accepted(member.handle(now, &signed(5, &bare)));
 
     let policy = GroupPolicy {
         kek: Some(kek_policy(NEW_KEK, HashAlgorithm::Sha1)),
@@ -232,8 +238,11 @@ fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
         deletes: &[],
         update,
     };
-    accepted(member.handle(now, &build(KEK, &message)));
-    for (sequence, encoding) in [(1, Encoding::DigestInfo), (2, Encoding::BareHash)] {
+    expect_accepted(member.handle(now, &build(KEK, &message)));
+    for (sequence, encoding) in [
+        (1, DigestEncoding::DigestInfo),
+        (2, DigestEncoding::BareHash),
+    ] {
         let message = PushMessage {
             sequence,
             deletes: &deletes,
@@ -241,14 +250,14 @@ fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
         };
         let (kek, key) = (kek(NEW_KEK), sha1(encoding));
         let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(5));
-        accepted(member.handle(now, &datagram.expect("a message")));
+        expect_accepted(member.handle(now, &datagram.expect("a message")));
     }
 }
 
 #[test]
-fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
+fn stale_registration_does_not_roll_back_replay_state() {
     let mut pair = Pair::new(member_config(), server_config());
-    let registration = pair.registered();
+    let registration = pair.expect_registration();
     let now = pair.now;
     let mut member = Receiver::from_registration(now, &registration)
         .expect("a KEK we can use")
@@ -259,9 +268,9 @@ fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
         deletes: &deletes,
         update: None,
     };
-    accepted(member.handle(now, &build(KEK, &message(6))));
+    expect_accepted(member.handle(now, &build(KEK, &message(6))));
     member
-        .handle_registration(now, &registration)
+        .apply_registration(now, &registration)
         .expect("the same KEK");
     let late = member.handle(now, &build(KEK, &message(5))).err();
     let (sequence, last) = (5, 6);
@@ -273,37 +282,37 @@ fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
         deletes: &deletes,
         update: None,
     };
-    accepted(member.handle(now, &build(KEK, &message)));
-    let again = member.handle_registration(now, &registration);
+    expect_accepted(member.handle(now, &build(KEK, &message)));
+    let again = member.apply_registration(now, &registration);
     again.expect("the same KEK");
-    assert_eq!(member.current(), None);
+    assert_eq!(member.active_kek(), None);
 }
 
 #[test]
-fn a_kek_ends_with_its_lifetime_but_for_a_late_copy() {
-    let (now, mut member) = member();
+fn expired_kek_is_usable_only_during_retention() {
+    let (now, mut member) = registered_member();
     let end = now + Duration::from_secs(86_400);
-    assert_eq!(member.current(), Some((KEK, end)));
+    assert_eq!(member.active_kek(), Some((KEK, end)));
     let deletes = [Delete::Teks(vec![TEK])];
     let message = |sequence| PushMessage {
         sequence,
         deletes: &deletes,
         update: None,
     };
-    accepted(member.handle(end + Duration::from_secs(20), &build(KEK, &message(5))));
+    expect_accepted(member.handle(end + Duration::from_secs(20), &build(KEK, &message(5))));
     let (due, _) = member.poll_timeout().expect("an end");
     let too_late = member.handle(due, &build(KEK, &message(6))).err();
     assert_eq!(too_late, Some(PushError::UnknownSpi));
     member.handle_timeout(due);
-    assert_eq!(member.current(), None);
+    assert_eq!(member.active_kek(), None);
     assert_eq!(member.poll_timeout(), None);
 }
 
-type Spoil = fn(&mut GroupPolicy, &mut KeyDownload);
+type Mutation = fn(&mut GroupPolicy, &mut KeyDownload);
 
 #[test]
-fn keys_that_do_not_fit_are_never_sent() {
-    let cases: [(&str, Spoil); 5] = [
+fn build_rejects_keys_that_violate_policy() {
+    let cases: [(&str, Mutation); 5] = [
         ("must match the TEK policy", |_, keys| {
             keys.teks[0].encryption = gikev2::Secret::new(vec![1; 20]);
         }),
@@ -324,15 +333,20 @@ fn keys_that_do_not_fit_are_never_sent() {
             policy.teks.push(policy.teks[0].clone());
         }),
     ];
-    for (rule, spoil) in cases {
+    for (rule, mutate) in cases {
         let (mut policy, mut keys) = new_tek();
-        spoil(&mut policy, &mut keys);
+        mutate(&mut policy, &mut keys);
         let message = PushMessage {
             sequence: 1,
             deletes: &[],
             update: Some((&policy, &keys)),
         };
-        let built = sender::build(&message, &kek(KEK), &usual(), &mut SeededEntropy::new(1));
+        let built = sender::build(
+            &message,
+            &kek(KEK),
+            &default_signing_key(),
+            &mut SeededEntropy::new(1),
+        );
         let error = built.expect_err(rule).to_string();
         assert!(error.contains(rule), "{error}");
     }

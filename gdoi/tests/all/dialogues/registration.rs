@@ -14,9 +14,9 @@ use crate::support::{
 };
 
 #[test]
-fn a_member_gets_policy_and_keys_and_the_key_server_knows_who_it_is() {
+fn registration_authenticates_member_and_delivers_policy_and_keys() {
     let mut pair = Pair::new(member_config(), server_config());
-    let registration = pair.registered();
+    let registration = pair.expect_registration();
     assert_eq!(registration.policy, group::policy());
     assert!(registration.keys == group::keys());
     assert_eq!(registration.sequence, Some(4));
@@ -42,57 +42,57 @@ fn a_member_gets_policy_and_keys_and_the_key_server_knows_who_it_is() {
 }
 
 #[test]
-fn every_choice_of_algorithms_works() {
+fn registers_with_every_proposal() {
     for proposal in Proposal::ALL {
         let mut member = member_config();
         member.proposals = vec![proposal];
         let mut pair = Pair::new(member, server_config());
-        pair.registered();
+        pair.expect_registration();
         assert_eq!(pair.requests[0].proposal, proposal);
     }
 }
 
 #[test]
-fn the_key_server_takes_what_it_prefers_of_what_is_offered() {
+fn key_server_preference_selects_proposal() {
     use {AesKeyLength::Aes128, HashAlgorithm::Sha1, KeyExchangeGroup as Group};
     let preferred = Proposal::new(Aes128, Sha1, Group::Modp2048);
     let mut server = server_config();
     server.proposals = vec![preferred, Proposal::ALL[0]];
     let mut pair = Pair::new(member_config(), server);
-    pair.registered();
+    pair.expect_registration();
     assert_eq!(pair.requests[0].proposal, preferred);
 }
 
 #[test]
-fn a_member_can_ask_for_several_sender_ids_and_register_again_over_the_same_phase_1() {
+fn requests_multiple_sender_ids_and_reregisters_on_same_sa() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.wanted = 3;
-    pair.registered();
+    pair.requested_sender_ids = 3;
+    pair.expect_registration();
     let group = Identification::group(GROUP);
     let again = pair.member.register(pair.now, group, &mut pair.entropy);
     assert!(again);
-    pair.registered();
+    pair.expect_registration();
     assert_eq!(pair.accepted, [3, 3]);
     assert_eq!(pair.wire.len(), 14);
 }
 
 #[test]
-fn a_group_that_is_not_there_is_refused_and_the_next_one_is_not() {
+fn sa_stays_usable_after_unknown_group_is_rejected() {
     let mut member = member_config();
     member.group = Identification::group(99);
     let mut pair = Pair::new(member, server_config());
-    let outcome = pair.outcome();
-    let refused = NotifyType::INVALID_ID_INFORMATION;
-    assert!(matches!(outcome, initiator::Event::Refused(reason) if reason == refused));
+    let outcome = pair.run_until_event();
+    let expected = NotifyType::INVALID_ID_INFORMATION;
+    assert!(matches!(outcome, initiator::Event::Rejected(reason) if reason == expected));
     let group = Identification::group(GROUP);
     assert!(pair.member.register(pair.now, group, &mut pair.entropy));
-    pair.registered();
+    pair.expect_registration();
 }
 
 #[test]
-fn either_end_can_delete_phase_1_and_tells_the_other() {
+fn either_peer_can_delete_phase1_sa() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     pair.member.close(&mut pair.entropy);
     assert!(pair.member.is_closed());
     pair.run_for(Duration::from_secs(1));
@@ -101,7 +101,7 @@ fn either_end_can_delete_phase_1_and_tells_the_other() {
     assert!(matches!(closed, [responder::Event::Closed { .. }]));
 
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     pair.run_for(Duration::from_secs(61));
     assert!(
         pair.member.is_closed(),
@@ -114,11 +114,11 @@ fn either_end_can_delete_phase_1_and_tells_the_other() {
 }
 
 #[test]
-fn another_pre_shared_key_ends_in_silence_that_says_where_to_look() {
+fn wrong_psk_times_out_with_hint() {
     let mut member = member_config();
     member.pre_shared_key = gikev2::Secret::from_slice(b"not that one");
     let mut pair = Pair::new(member, server_config());
-    let initiator::Event::Failed(error) = pair.outcome() else {
+    let initiator::Event::Failed(error) = pair.run_until_event() else {
         panic!("expected the registration to fail")
     };
     assert!(error.to_string().contains("pre-shared key"), "{error}");
@@ -128,9 +128,9 @@ fn another_pre_shared_key_ends_in_silence_that_says_where_to_look() {
 }
 
 #[test]
-fn a_registration_without_all_keys_is_not_answered() {
-    type Keys = fn() -> KeyDownload;
-    let cases: [(&str, Keys); 4] = [
+fn incomplete_key_download_is_not_sent() {
+    type KeysFn = fn() -> KeyDownload;
+    let cases: [(&str, KeysFn); 4] = [
         ("needs a Sender-ID", || KeyDownload {
             sender_ids: None,
             ..group::keys()

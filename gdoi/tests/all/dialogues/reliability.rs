@@ -8,17 +8,17 @@ use gikev2::wire::Identification;
 use crate::support::{Link, Pair, group, member_address, member_config, server_config};
 
 #[test]
-fn a_bad_link_delays_registration_and_does_not_prevent_it() {
-    let mut repeated = 0;
+fn registers_over_unreliable_link() {
+    let mut retransmissions = 0;
     for seed in 1..30 {
         let mut pair = Pair::with_seed(member_config(), server_config(), seed);
         pair.link = Link {
-            lost: 20,
-            repeated: 25,
-            damaged: 5,
+            loss_percent: 20,
+            duplicate_percent: 25,
+            corrupt_percent: 5,
             jitter: Duration::from_millis(300),
         };
-        let registration = pair.registered();
+        let registration = pair.expect_registration();
         assert!(registration.keys == group::keys(), "seed {seed}");
         assert_eq!(
             pair.requests.len(),
@@ -26,56 +26,59 @@ fn a_bad_link_delays_registration_and_does_not_prevent_it() {
             "seed {seed}: expected one registration request"
         );
         assert_eq!(pair.accepted, [1], "seed {seed}: expected one admission");
-        repeated += pair.wire.len() - 10;
+        retransmissions += pair.wire.len() - 10;
     }
-    assert!(repeated > 30, "the link caused too few retransmissions");
+    assert!(
+        retransmissions > 30,
+        "the link caused too few retransmissions"
+    );
 }
 
 #[test]
-fn a_refusal_that_is_lost_is_said_again() {
+fn retransmits_lost_rejection() {
     for seed in 1..30 {
         let mut member = member_config();
         member.group = Identification::group(99);
         let mut pair = Pair::with_seed(member, server_config(), seed);
-        pair.link.lost = 30;
-        let outcome = pair.outcome();
+        pair.link.loss_percent = 30;
+        let outcome = pair.run_until_event();
         assert!(
-            matches!(outcome, initiator::Event::Refused(_)),
+            matches!(outcome, initiator::Event::Rejected(_)),
             "seed {seed}"
         );
     }
 }
 
 #[test]
-fn a_key_server_that_is_not_there_is_given_up() {
+fn gives_up_on_unreachable_key_server() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.link.lost = 100;
-    let outcome = pair.outcome();
+    pair.link.loss_percent = 100;
+    let outcome = pair.run_until_event();
     assert!(matches!(outcome, initiator::Event::Failed(_)));
     assert!(pair.member.is_closed());
-    let repetitions = member_config().retransmission.repetitions;
-    assert_eq!(pair.wire.len(), 1 + repetitions as usize);
+    let retransmissions = member_config().retransmission.max_retransmissions;
+    assert_eq!(pair.wire.len(), 1 + retransmissions as usize);
     assert!(pair.wire.iter().all(|message| *message == pair.wire[0]));
 }
 
 #[test]
-fn requests_that_come_again_get_the_same_answer_and_ask_nobody_twice() {
+fn duplicate_requests_get_cached_response_without_new_events() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     let requests: Vec<Vec<u8>> = pair
         .wire
         .iter()
         .filter(|(from_member, _)| *from_member)
         .map(|(_, message)| message.clone())
         .collect();
-    let answer = pair.wire.last().cloned().expect("ten messages");
+    let response = pair.wire.last().cloned().expect("ten messages");
     for request in &requests {
         pair.run_for(Duration::from_secs(1));
         pair.inject_to_server(member_address(), request);
     }
-    pair.collect();
+    pair.drain_outputs();
     // Only the last request of each exchange gets a response. Earlier requests are ignored.
     assert_eq!(pair.wire.len(), 12);
-    assert_eq!(pair.wire.last(), Some(&answer));
+    assert_eq!(pair.wire.last(), Some(&response));
     assert_eq!((pair.requests.len(), pair.accepted.len()), (1, 1));
 }

@@ -9,13 +9,13 @@ const DELETE: usize = 3;
 const IDENTIFICATION: usize = 5;
 const GROUP_WIDE: usize = 6;
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     let digits: String = text.split_whitespace().collect();
     hex::decode(digits).expect("hexadecimal")
 }
 
-fn refused(parser: usize, body: &str) -> String {
-    match parse(parser, &octets(body)) {
+fn parse_error(parser: usize, body: &str) -> String {
+    match parse(parser, &decode_hex(body)) {
         Ok(content) => panic!("accepted: {content:?}"),
         Err(error) => error.to_string(),
     }
@@ -23,27 +23,30 @@ fn refused(parser: usize, body: &str) -> String {
 
 /// Returns a hex-encoded SA payload body with one nested payload.
 fn sa(payload_type: &str, content: &str) -> String {
-    let length = octets(content).len() + 4;
+    let length = decode_hex(content).len() + 4;
     format!("00000002 00000000 00{payload_type} 0000 0000{length:04x} {content}")
 }
 
-const ENDS: &str = "01 0350 04 c0000201 01 0350 04 efc00101";
+const KEK_ENDPOINTS: &str = "01 0350 04 c0000201 01 0350 04 efc00101";
 const SPI: &str = "00112233445566778899aabbccddeeff 00000000";
-const NETS: &str = "04 0000 08 0a010000 ffff0000 04 0000 08 0a020000 ffff0000";
+const TEK_SUBNETS: &str = "04 0000 08 0a010000 ffff0000 04 0000 08 0a020000 ffff0000";
 
 fn kek(attributes: &str) -> String {
-    sa("0f", &format!("11 {ENDS} {SPI} {attributes}"))
+    sa("0f", &format!("11 {KEK_ENDPOINTS} {SPI} {attributes}"))
 }
 
 fn tek(attributes: &str) -> String {
-    sa("10", &format!("01 00 {NETS} 14 00001000 {attributes}"))
+    sa(
+        "10",
+        &format!("01 00 {TEK_SUBNETS} 14 00001000 {attributes}"),
+    )
 }
 
 #[test]
-fn a_policy_that_we_cannot_follow_is_refused_by_name() {
-    let good = "80020003 80030100 00040004 00000e10 80050003 80060001";
-    assert!(parse(POLICY, &octets(&kek(good))).is_ok());
-    for (what, from, to) in [
+fn unsupported_policy_error_names_the_field() {
+    let valid = "80020003 80030100 00040004 00000e10 80050003 80060001";
+    assert!(parse(POLICY, &decode_hex(&kek(valid))).is_ok());
+    for (expected, from, to) in [
         ("KEK algorithm", "80020003", "80020002"),
         ("KEK algorithm at offset 57: missing", "80020003", ""),
         ("KEK key length", "80030100", "800300c0"),
@@ -57,12 +60,12 @@ fn a_policy_that_we_cannot_follow_is_refused_by_name() {
             "80060001 80640005",
         ),
     ] {
-        let error = refused(POLICY, &kek(&good.replace(from, to)));
-        assert!(error.contains(what), "{what}: {error}");
+        let error = parse_error(POLICY, &kek(&valid.replace(from, to)));
+        assert!(error.contains(expected), "{expected}: {error}");
     }
-    let good = "80010001 80020e10 80040001 80060100";
-    assert!(parse(POLICY, &octets(&tek(good))).is_ok());
-    for (what, from, to) in [
+    let valid = "80010001 80020e10 80040001 80060100";
+    assert!(parse(POLICY, &decode_hex(&tek(valid))).is_ok());
+    for (expected, from, to) in [
         ("lifetime in seconds", "80010001 ", ""),
         ("life type", "80010001", "80010003"),
         ("lifetime in seconds", "80010001", "80010002"),
@@ -76,27 +79,28 @@ fn a_policy_that_we_cannot_follow_is_refused_by_name() {
             "80060100 00c80002 0102",
         ),
     ] {
-        let error = refused(POLICY, &tek(&good.replace(from, to)));
-        assert!(error.contains(what), "{what}: {error}");
+        let error = parse_error(POLICY, &tek(&valid.replace(from, to)));
+        assert!(error.contains(expected), "{expected}: {error}");
     }
-    let error = refused(GROUP_WIDE, "80630001");
+    let error = parse_error(GROUP_WIDE, "80630001");
     assert!(error.contains("GAP") && error.contains("99"), "{error}");
 }
 
 #[test]
-fn private_attributes_of_a_kek_are_passed_over_and_named() {
+fn private_kek_attributes_are_ignored_and_recorded() {
     let body = kek("80020003 80030100 8004ffff 80050003 80060001 80c80001 01000003 010203");
-    let super::Content::Policy(policy) = parse(POLICY, &octets(&body)).expect("a policy") else {
+    let super::AnyPayload::Policy(policy) = parse(POLICY, &decode_hex(&body)).expect("a policy")
+    else {
         panic!("not a policy")
     };
     let kek = policy.kek.expect("a KEK");
-    assert_eq!(kek.ignored, [200, 256]);
+    assert_eq!(kek.ignored_attributes, [200, 256]);
     assert_eq!(kek.lifetime_seconds, 0xffff);
 }
 
 #[test]
-fn structures_must_have_the_lengths_and_numbers_of_their_type() {
-    for (what, parser, body) in [
+fn rejects_invalid_lengths_and_types() {
+    for (expected, parser, body) in [
         ("DOI and situation", POLICY, "00000001 00000001 0000 0000"),
         ("SA KEK or SA TEK", POLICY, "00000002 00000000 0000 0000"),
         (
@@ -148,14 +152,14 @@ fn structures_must_have_the_lengths_and_numbers_of_their_type() {
         ),
         ("KD", KEYS, "0000 0000 00"),
     ] {
-        let error = refused(parser, body);
-        assert!(error.contains(what), "{what}: {error}");
+        let error = parse_error(parser, body);
+        assert!(error.contains(expected), "{expected}: {error}");
     }
 }
 
 #[test]
-fn keys_never_stand_in_an_error() {
-    let error = refused(KEYS, "0001 0000 0100 0011 04 00000100 00030004 deadbeef");
+fn errors_do_not_leak_keys() {
+    let error = parse_error(KEYS, "0001 0000 0100 0011 04 00000100 00030004 deadbeef");
     for value in ["deadbeef", "3735928559"] {
         assert!(!error.contains(value), "{error}");
     }

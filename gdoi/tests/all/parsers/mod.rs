@@ -6,14 +6,14 @@ mod malformed;
 mod strategies;
 
 use gdoi::wire::{
-    Chain, Delete, End, GroupAssociatedPolicy, GroupPolicy, KeyDownload, Notification, Payload,
-    PayloadType, Payloads, Phase1Offer, WireError, Writer,
+    Delete, GroupAssociatedPolicy, GroupPolicy, KeyDownload, Notification, Payload, PayloadChain,
+    PayloadType, Payloads, Phase1Offer, Trailer, WireError, Writer,
 };
 use gikev2::wire::{Identification, WriteError};
 
 /// A parsed payload of any type.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Content {
+pub(crate) enum AnyPayload {
     Offer(Phase1Offer),
     Policy(GroupPolicy),
     Keys(KeyDownload),
@@ -23,38 +23,38 @@ pub(crate) enum Content {
     GroupWide(GroupAssociatedPolicy),
 }
 
-type Parser = fn(&Payload<'_>) -> Result<Content, WireError>;
+type Parser = fn(&Payload<'_>) -> Result<AnyPayload, WireError>;
 
 /// Parser for each payload type. The SA payload appears twice, because its format differs between
 /// phase 1 and GDOI.
 pub(crate) const PARSERS: [(PayloadType, Parser); 7] = [
     (PayloadType::SECURITY_ASSOCIATION, |payload| {
-        Phase1Offer::parse(payload).map(Content::Offer)
+        Phase1Offer::parse(payload).map(AnyPayload::Offer)
     }),
     (PayloadType::SECURITY_ASSOCIATION, |payload| {
-        GroupPolicy::parse(payload).map(Content::Policy)
+        GroupPolicy::parse(payload).map(AnyPayload::Policy)
     }),
     (PayloadType::KEY_DOWNLOAD, |payload| {
-        KeyDownload::parse(payload).map(Content::Keys)
+        KeyDownload::parse(payload).map(AnyPayload::Keys)
     }),
     (PayloadType::DELETE, |payload| {
-        Delete::parse(payload).map(Content::Delete)
+        Delete::parse(payload).map(AnyPayload::Delete)
     }),
     (PayloadType::NOTIFICATION, |payload| {
-        Notification::parse(payload).map(Content::Notification)
+        Notification::parse(payload).map(AnyPayload::Notification)
     }),
     (PayloadType::IDENTIFICATION, |payload| {
         let read = Identification::parse(&mut payload.reader());
-        Ok(Content::Identification(read?))
+        Ok(AnyPayload::Identification(read?))
     }),
     (PayloadType::GROUP_ASSOCIATED_POLICY, |payload| {
-        GroupAssociatedPolicy::parse(payload).map(Content::GroupWide)
+        GroupAssociatedPolicy::parse(payload).map(AnyPayload::GroupWide)
     }),
 ];
 
-impl Content {
+impl AnyPayload {
     /// Returns the index of this payload's parser in [`PARSERS`].
-    pub(crate) fn parser(&self) -> usize {
+    pub(crate) fn parser_index(&self) -> usize {
         match self {
             Self::Offer(_) => 0,
             Self::Policy(_) => 1,
@@ -78,15 +78,20 @@ impl Content {
             Self::Identification(content) => writer.bytes(&content.body()),
             Self::GroupWide(content) => content.write(&mut writer),
         }
-        Ok(writer.octets().to_vec())
+        Ok(writer.as_bytes().to_vec())
     }
 }
 
 /// Parses `body` with the parser at index `parser`.
-pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<Content, WireError> {
+pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<AnyPayload, WireError> {
     let (payload_type, parse) = PARSERS[parser];
-    let mut chain = Chain::new();
-    chain.push_octets(payload_type, body).expect("fits");
-    let payloads = Payloads::parse(chain.first(), chain.octets(), 0, End::Exact)?;
-    parse(&payloads.one(payload_type)?)
+    let mut chain = PayloadChain::new();
+    chain.push_bytes(payload_type, body).expect("fits");
+    let payloads = Payloads::parse(
+        chain.first_payload_type(),
+        chain.as_bytes(),
+        0,
+        Trailer::Forbidden,
+    )?;
+    parse(&payloads.exactly_one(payload_type)?)
 }

@@ -12,7 +12,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-use super::Content;
+use super::AnyPayload;
 
 fn offer() -> impl Strategy<Value = Phase1Offer> {
     let proposal = (
@@ -70,7 +70,7 @@ fn kek_policy() -> impl Strategy<Value = KekPolicy> {
             |(
                 (source, destination, spi),
                 (key_length, lifetime_seconds, signature_hash),
-                (signature_key_bits, acknowledged),
+                (signature_key_bits, ack_requested),
             )| KekPolicy {
                 source,
                 destination,
@@ -79,8 +79,8 @@ fn kek_policy() -> impl Strategy<Value = KekPolicy> {
                 lifetime_seconds,
                 signature_hash,
                 signature_key_bits,
-                acknowledged,
-                ignored: Vec::new(),
+                ack_requested,
+                ignored_attributes: Vec::new(),
             },
         )
 }
@@ -202,8 +202,8 @@ fn delete() -> impl Strategy<Value = Delete> {
 }
 
 fn notification() -> impl Strategy<Value = Notification> {
-    let octets = || vec(any::<u8>(), 0..20);
-    (any::<u32>(), any::<u8>(), any::<u16>(), octets(), octets()).prop_map(
+    let bytes = || vec(any::<u8>(), 0..20);
+    (any::<u32>(), any::<u8>(), any::<u16>(), bytes(), bytes()).prop_map(
         |(doi, protocol, notify_type, spi, data)| Notification {
             doi,
             protocol,
@@ -222,14 +222,14 @@ fn identification() -> impl Strategy<Value = Identification> {
     ]
 }
 
-pub(super) fn content() -> impl Strategy<Value = Content> {
+pub(super) fn any_payload() -> impl Strategy<Value = AnyPayload> {
     prop_oneof![
-        offer().prop_map(Content::Offer),
-        policy().prop_map(Content::Policy),
-        keys().prop_map(Content::Keys),
-        delete().prop_map(Content::Delete),
-        notification().prop_map(Content::Notification),
-        identification().prop_map(Content::Identification),
-        group_wide().prop_map(Content::GroupWide),
+        offer().prop_map(AnyPayload::Offer),
+        policy().prop_map(AnyPayload::Policy),
+        keys().prop_map(AnyPayload::Keys),
+        delete().prop_map(AnyPayload::Delete),
+        notification().prop_map(AnyPayload::Notification),
+        identification().prop_map(AnyPayload::Identification),
+        group_wide().prop_map(AnyPayload::GroupWide),
     ]
 }

@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use gdoi::initiator::{self, Initiator, Registration};
-use gdoi::responder::{self, AnswerError, PreSharedKeys, RegistrationRequest, Responder};
-use gdoi::wire::{ENCRYPTED, GroupPolicy, KeyDownload};
+use gdoi::responder::{self, PreSharedKeys, RegistrationRequest, RespondError, Responder};
+use gdoi::wire::{FLAG_ENCRYPTED, GroupPolicy, KeyDownload};
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
@@ -18,7 +18,7 @@ use test_support::SeededEntropy;
 pub(crate) const GROUP: u32 = 1234;
 
 /// Offset of the flags in the header.
-const FLAGS: usize = 19;
+const FLAGS_OFFSET: usize = 19;
 
 pub(crate) fn member_address() -> SocketAddr {
     SocketAddr::from(([10, 1, 0, 2], 848))
@@ -33,9 +33,9 @@ pub(crate) fn shared_key() -> Secret {
 }
 
 /// Key store with a pre-shared key for the test member's address only.
-pub(crate) struct OneKey(pub(crate) Secret);
+pub(crate) struct SinglePsk(pub(crate) Secret);
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, address: IpAddr) -> Option<&Secret> {
         (address == member_address().ip()).then_some(&self.0)
     }
@@ -46,22 +46,22 @@ pub(crate) fn member_config() -> initiator::Config {
 }
 
 pub(crate) fn server_config() -> responder::Config {
-    responder::Config::new(Box::new(OneKey(shared_key())))
+    responder::Config::new(Box::new(SinglePsk(shared_key())))
 }
 
 /// Fault injection settings of the simulated link.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Link {
-    pub(crate) lost: u64,
-    pub(crate) repeated: u64,
+    pub(crate) loss_percent: u64,
+    pub(crate) duplicate_percent: u64,
     /// Percentage of encrypted datagrams that get one bit flipped. Unencrypted messages are left
     /// intact, because only the UDP checksum protects them.
-    pub(crate) damaged: u64,
+    pub(crate) corrupt_percent: u64,
     /// Maximum random delay added to the 5 ms base latency. Jitter reorders datagrams.
     pub(crate) jitter: Duration,
 }
 
-struct Flight {
+struct InFlightPacket {
     to_server: bool,
     payload: Vec<u8>,
 }
@@ -77,17 +77,17 @@ pub(crate) struct Pair {
     pub(crate) offer: fn() -> GroupPolicy,
     pub(crate) keys: fn() -> KeyDownload,
     /// Number of Sender-IDs that the member requests.
-    pub(crate) wanted: u16,
+    pub(crate) requested_sender_ids: u16,
     pub(crate) member_events: Vec<initiator::Event>,
     pub(crate) server_events: Vec<responder::Event>,
     pub(crate) requests: Vec<RegistrationRequest>,
     /// Sender-ID count from each `Accepted` event at the key server.
     pub(crate) accepted: Vec<u16>,
     /// Errors returned when the key server tried to respond.
-    pub(crate) errors: Vec<AnswerError>,
+    pub(crate) errors: Vec<RespondError>,
     /// Every datagram as sent, before fault injection. The flag is `true` if the member sent it.
     pub(crate) wire: Vec<(bool, Vec<u8>)>,
-    in_flight: BTreeMap<(Instant, u64), Flight>,
+    in_flight: BTreeMap<(Instant, u64), InFlightPacket>,
     serial: u64,
 }
 
@@ -112,7 +112,7 @@ impl Pair {
             entropy,
             offer: group::policy,
             keys: group::keys,
-            wanted: 1,
+            requested_sender_ids: 1,
             member_events: Vec::new(),
             server_events: Vec::new(),
             requests: Vec::new(),
@@ -125,14 +125,14 @@ impl Pair {
     }
 
     /// Runs the simulation for `duration` of virtual time.
-    pub(crate) fn run_for(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub(crate) fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
         loop {
-            self.collect();
-            let flight = self.in_flight.keys().next().map(|(due, _)| *due);
+            self.drain_outputs();
+            let next_delivery = self.in_flight.keys().next().map(|(due, _)| *due);
             let server = self.server.poll_timeout().map(|(due, _)| due);
             let member = self.member.poll_timeout().map(|(due, _)| due);
-            let next = [flight, server, member].into_iter().flatten().min();
+            let next = [next_delivery, server, member].into_iter().flatten().min();
             let Some(next) = next.filter(|next| *next <= end) else {
                 self.now = end;
                 return;
@@ -141,13 +141,13 @@ impl Pair {
             while let Some(entry) = self.in_flight.first_entry()
                 && entry.key().0 <= self.now
             {
-                let Flight { to_server, payload } = entry.remove();
+                let InFlightPacket { to_server, payload } = entry.remove();
                 if to_server {
                     self.inject_to_server(member_address(), &payload);
                 } else {
                     self.inject_to_member(&payload);
                 }
-                self.collect();
+                self.drain_outputs();
             }
             self.server.handle_timeout(self.now, &mut self.entropy);
             self.member.handle_timeout(self.now, &mut self.entropy);
@@ -155,7 +155,7 @@ impl Pair {
     }
 
     /// Runs until the member has an event other than a policy, and returns it.
-    pub(crate) fn outcome(&mut self) -> initiator::Event {
+    pub(crate) fn run_until_event(&mut self) -> initiator::Event {
         for _ in 0..900 {
             self.run_for(Duration::from_millis(100));
             if !self.member_events.is_empty() {
@@ -166,8 +166,8 @@ impl Pair {
     }
 
     /// Runs until the member is registered. Panics on any other outcome.
-    pub(crate) fn registered(&mut self) -> Box<Registration> {
-        match self.outcome() {
+    pub(crate) fn expect_registration(&mut self) -> Box<Registration> {
+        match self.run_until_event() {
             initiator::Event::Registered(registration) => registration,
             other => panic!("{other:?}, and the server saw {:?}", self.server_events),
         }
@@ -200,39 +200,39 @@ impl Pair {
     }
 
     /// Drains the events of both peers and queues their outgoing datagrams on the link.
-    pub(crate) fn collect(&mut self) {
+    pub(crate) fn drain_outputs(&mut self) {
         loop {
-            let mut quiet = true;
+            let mut idle = true;
             while let Some(transmit) = self.member.poll_transmit() {
-                quiet = false;
+                idle = false;
                 self.send(true, transmit);
             }
             while let Some(transmit) = self.server.poll_transmit() {
-                quiet = false;
+                idle = false;
                 self.send(false, transmit);
             }
             while let Some(event) = self.member.poll_event() {
-                quiet = false;
+                idle = false;
                 if let initiator::Event::Policy(policy) = &event {
                     assert_eq!(**policy, (self.offer)());
-                    let (now, wanted) = (self.now, self.wanted);
-                    assert!(self.member.accept(now, wanted, &mut self.entropy));
+                    let (now, sender_ids) = (self.now, self.requested_sender_ids);
+                    assert!(self.member.accept(now, sender_ids, &mut self.entropy));
                 } else {
                     self.member_events.push(event);
                 }
             }
             while let Some(event) = self.server.poll_event() {
-                quiet = false;
-                self.decide(event);
+                idle = false;
+                self.handle_server_event(event);
             }
-            if quiet {
+            if idle {
                 return;
             }
         }
     }
 
-    fn decide(&mut self, event: responder::Event) {
-        let answered = match event {
+    fn handle_server_event(&mut self, event: responder::Event) {
+        let result = match event {
             responder::Event::Registration { handle, request } => {
                 let known = request.group == Identification::group(GROUP);
                 self.requests.push(*request);
@@ -241,7 +241,7 @@ impl Pair {
                     self.server.offer(handle, (self.offer)(), entropy)
                 } else {
                     let unknown = gdoi::wire::NotifyType::INVALID_ID_INFORMATION;
-                    self.server.refuse(handle, Some(unknown), entropy)
+                    self.server.reject(handle, Some(unknown), entropy)
                 }
             }
             responder::Event::Accepted { handle, sender_ids } => {
@@ -253,7 +253,7 @@ impl Pair {
                 Ok(())
             }
         };
-        self.errors.extend(answered.err());
+        self.errors.extend(result.err());
     }
 
     fn send(&mut self, to_server: bool, transmit: Transmit) {
@@ -264,22 +264,23 @@ impl Pair {
         };
         assert_eq!((transmit.local, transmit.remote), expected);
         self.wire.push((to_server, transmit.payload.clone()));
-        if self.entropy.below(100) < self.link.lost {
+        if self.entropy.random_below(100) < self.link.loss_percent {
             return;
         }
-        let copies = 1 + usize::from(self.entropy.below(100) < self.link.repeated);
+        let copies = 1 + usize::from(self.entropy.random_below(100) < self.link.duplicate_percent);
         for _ in 0..copies {
             let mut payload = transmit.payload.clone();
-            let encrypted = payload[FLAGS] & ENCRYPTED != 0;
-            if encrypted && self.entropy.below(100) < self.link.damaged {
-                let bit = self.entropy.below(8 * payload.len() as u64);
+            let encrypted = payload[FLAGS_OFFSET] & FLAG_ENCRYPTED != 0;
+            if encrypted && self.entropy.random_below(100) < self.link.corrupt_percent {
+                let bit = self.entropy.random_below(8 * payload.len() as u64);
                 payload[(bit / 8) as usize] ^= 1 << (bit % 8);
             }
             let jitter = self.link.jitter.as_micros() as u64;
-            let delay = Duration::from_micros(5_000 + self.entropy.below(jitter + 1));
+            let delay = Duration::from_micros(5_000 + self.entropy.random_below(jitter + 1));
             self.serial += 1;
             let due = (self.now + delay, self.serial);
-            self.in_flight.insert(due, Flight { to_server, payload });
+            self.in_flight
+                .insert(due, InFlightPacket { to_server, payload });
         }
     }
 }

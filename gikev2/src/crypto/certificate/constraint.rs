@@ -9,49 +9,50 @@ use super::{CertificateError, name};
 
 /// Checks all names in `certificate` against the name constraints of `ca`, its direct or indirect
 /// issuer.
-pub(super) fn check_names(
-    authority: &X509Certificate<'_>,
+pub(super) fn check_name_constraints(
+    ca: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
 ) -> Result<(), CertificateError> {
-    let refused = || CertificateError::NameForbidden {
+    let violation = || CertificateError::NameForbidden {
         subject: subject(certificate),
-        authority: subject(authority),
+        ca: subject(ca),
     };
-    let Some(constraints) = authority.name_constraints().map_err(|_| refused())? else {
+    let Some(constraints) = ca.name_constraints().map_err(|_| violation())? else {
         return Ok(());
     };
     let permitted = constraints.value.permitted_subtrees.as_deref();
     let excluded = constraints.value.excluded_subtrees.as_deref();
-    let own = certificate.subject();
-    let own = (own.iter().count() > 0).then(|| GeneralName::DirectoryName(own.clone()));
-    let others = certificate
+    let subject_name = certificate.subject();
+    let subject_name =
+        (subject_name.iter().count() > 0).then(|| GeneralName::DirectoryName(subject_name.clone()));
+    let alt_names = certificate
         .subject_alternative_name()
-        .map_err(|_| refused())?;
-    let others = others.iter().flat_map(|it| &it.value.general_names);
-    for name in own.iter().chain(others) {
-        let compared = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
+        .map_err(|_| violation())?;
+    let alt_names = alt_names.iter().flat_map(|it| &it.value.general_names);
+    for name in subject_name.iter().chain(alt_names) {
+        let match_subtrees = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
             let trees = trees.unwrap_or_default().iter();
             let trees = trees.filter(|it| is_same_kind(&it.base, name));
-            trees.map(|it| is_within(name, &it.base)).collect()
+            trees.map(|it| is_in_subtree(name, &it.base)).collect()
         };
-        let (permitted, excluded) = (compared(permitted), compared(excluded));
+        let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
         // Reject a name that cannot be compared with an excluded subtree, because it might be in
         // that subtree.
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
-            return Err(refused());
+            return Err(violation());
         }
     }
     Ok(())
 }
 
-fn is_same_kind(one: &GeneralName<'_>, other: &GeneralName<'_>) -> bool {
-    std::mem::discriminant(one) == std::mem::discriminant(other)
+fn is_same_kind(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
+    std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
 /// Returns whether `name` is in the subtree `base` of the same name type, or `None` if the type is
 /// unsupported.
-fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
+fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
             Some(is_host_within(name, base, true))
@@ -59,11 +60,11 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
         (GeneralName::RFC822Name(name), GeneralName::RFC822Name(base)) => {
             let host = name.rsplit_once('@').map_or(*name, |(_, host)| host);
             Some(match base.rsplit_once('@') {
-                Some((mailbox, at)) => {
-                    let own = name
+                Some((mailbox, domain)) => {
+                    let local_part = name
                         .strip_suffix(host)
-                        .and_then(|own| own.strip_suffix('@'));
-                    own == Some(mailbox) && host.eq_ignore_ascii_case(at)
+                        .and_then(|local_part| local_part.strip_suffix('@'));
+                    local_part == Some(mailbox) && host.eq_ignore_ascii_case(domain)
                 }
                 None => is_host_within(host, base, false),
             })
@@ -73,12 +74,12 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
                 return None;
             }
             let (network, mask) = base.split_at(base.len() / 2);
-            let mut octets = name.iter().zip(network).zip(mask);
-            let same = octets.all(|((name, network), mask)| name & mask == network & mask);
+            let mut bytes = name.iter().zip(network).zip(mask);
+            let same = bytes.all(|((name, network), mask)| name & mask == network & mask);
             Some(name.len() == network.len() && same)
         }
         (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => {
-            let (name, base) = (parts(name), parts(base));
+            let (name, base) = (normalize_rdns(name), normalize_rdns(base));
             Some(name.starts_with(&base))
         }
         _ => None,
@@ -87,21 +88,23 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
 
 /// Returns whether the host `name` matches the constraint `base`. `example.com` matches itself and,
 /// if `allow_subdomains` is set, its subdomains. `.example.com` matches only subdomains.
-fn is_host_within(name: &str, base: &str, below: bool) -> bool {
+fn is_host_within(name: &str, base: &str, allow_subdomains: bool) -> bool {
     let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
     if base.is_empty() || base == name {
         return true;
     }
     match name.strip_suffix(&base) {
-        Some(rest) => base.starts_with('.') && !rest.is_empty() || below && rest.ends_with('.'),
+        Some(rest) => {
+            base.starts_with('.') && !rest.is_empty() || allow_subdomains && rest.ends_with('.')
+        }
         None => false,
     }
 }
 
 /// Returns the RDNs of a distinguished name, normalized so that comparison ignores case and ASN.1
 /// string type.
-fn parts(name: &X509Name<'_>) -> Vec<String> {
+fn normalize_rdns(name: &X509Name<'_>) -> Vec<String> {
     name.iter()
-        .map(|part| name::part(part).to_lowercase())
+        .map(|part| name::format_rdn(part).to_lowercase())
         .collect()
 }

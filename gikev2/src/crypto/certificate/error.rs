@@ -3,7 +3,7 @@
 use crate::crypto::signature::SignatureError;
 use crate::wire::IdType;
 
-use super::MOST_LINKS;
+use super::MAX_CHAIN_LEN;
 
 /// A certificate validation error. Names in the error come from parsed certificates, never from raw
 /// bytes.
@@ -19,7 +19,7 @@ pub enum CertificateError {
         position: usize,
     },
     /// The certificate has expired.
-    #[error("`{subject}` expired on {}", moment(*.not_after))]
+    #[error("`{subject}` expired on {}", format_timestamp(*.not_after))]
     Expired {
         /// The certificate's subject.
         subject: String,
@@ -27,7 +27,7 @@ pub enum CertificateError {
         not_after: i64,
     },
     /// The certificate is not yet valid.
-    #[error("`{subject}` is valid only from {}", moment(*.not_before))]
+    #[error("`{subject}` is valid only from {}", format_timestamp(*.not_before))]
     NotYetValid {
         /// The certificate's subject.
         subject: String,
@@ -52,7 +52,7 @@ pub enum CertificateError {
         issuer: String,
     },
     /// The path to a trust anchor is longer than allowed.
-    #[error("the path to a trust anchor is longer than {limit} certificates", limit = MOST_LINKS)]
+    #[error("the path to a trust anchor is longer than {limit} certificates", limit = MAX_CHAIN_LEN)]
     TooLong,
     /// A certificate's key usage or basic constraints do not permit its role in the path.
     #[error("`{subject}` may not {purpose}")]
@@ -72,12 +72,12 @@ pub enum CertificateError {
         cause: SignatureError,
     },
     /// The certificate violates the name constraints of a CA in the path.
-    #[error("certificate `{subject}` violates the name constraints of CA `{authority}`")]
+    #[error("certificate `{subject}` violates the name constraints of CA `{ca}`")]
     NameForbidden {
         /// The certificate's subject.
         subject: String,
         /// The subject of the CA that sets the name constraints.
-        authority: String,
+        ca: String,
     },
     /// The certificate has been revoked.
     #[error("`{issuer}` has revoked the certificate of `{subject}`")]
@@ -113,14 +113,14 @@ pub enum CertificateError {
 
 impl CertificateError {
     /// Returns whether the certificate is expired or not yet valid according to the local clock.
-    pub fn is_temporal(&self) -> bool {
+    pub fn is_validity_period_error(&self) -> bool {
         matches!(self, Self::Expired { .. } | Self::NotYetValid { .. })
     }
 }
 
 /// Formats Unix seconds as a UTC date and time. Falls back to the raw number if it is out of range,
 /// which does not happen for certificate validity times.
-fn moment(seconds: i64) -> String {
+fn format_timestamp(seconds: i64) -> String {
     let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
         return format!("Unix time {seconds}");
     };

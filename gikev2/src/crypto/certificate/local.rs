@@ -4,18 +4,18 @@ use crate::crypto::public_key::PublicKey;
 use crate::wire::Identification;
 
 use super::CertificateError;
-use super::peer::describe;
-use super::validation::{may_authenticate, parse, public_key, subject};
+use super::peer::build_peer_certificate;
+use super::validation::{check_leaf_usage, parse, public_key, subject};
 
 /// A problem with the local certificate that makes every peer reject it, regardless of trust
 /// anchors.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum OwnCertificateError {
+pub enum LocalCertificateError {
     /// The private key matches a certificate that is not first in the chain.
     #[error(
         "the certificates are in the wrong order: put number {number}, `{subject}`, first, because it matches the private key"
     )]
-    Order {
+    WrongOrder {
         /// The subject of the certificate that matches the private key.
         subject: String,
         /// The 1-based position of the matching certificate in the chain.
@@ -23,13 +23,13 @@ pub enum OwnCertificateError {
     },
     /// The private key matches no certificate in the chain.
     #[error("the private key does not match the certificate `{subject}`; replace both files")]
-    Key {
+    KeyMismatch {
         /// The subject of the first certificate in the chain.
         subject: String,
     },
     /// A CA certificate was configured in place of a leaf certificate.
     #[error("`{subject}` is a CA certificate; use the CA to issue a certificate for this host")]
-    Authority {
+    IsCa {
         /// The CA's subject.
         subject: String,
     },
@@ -37,9 +37,9 @@ pub enum OwnCertificateError {
     #[error(
         "the certificate `{subject}` is not valid for the identity {identity}, only for {}; get a \
          certificate with the identity as subjectAltName, or change `identity`",
-        listed(.names)
+        format_names(.names)
     )]
-    Name {
+    IdentityMismatch {
         /// The certificate's subject.
         subject: String,
         /// The configured local identity.
@@ -52,13 +52,13 @@ pub enum OwnCertificateError {
     Unusable(#[from] CertificateError),
 }
 
-impl OwnCertificateError {
+impl LocalCertificateError {
     /// Returns whether the key and certificate files are mismatched or malformed, as opposed to
     /// having the wrong name or key usage.
-    pub fn is_in_files(&self) -> bool {
+    pub fn is_file_error(&self) -> bool {
         match self {
-            Self::Order { .. } | Self::Key { .. } => true,
-            Self::Authority { .. } | Self::Name { .. } => false,
+            Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,
+            Self::IsCa { .. } | Self::IdentityMismatch { .. } => false,
             Self::Unusable(error) => !matches!(error, CertificateError::Purpose { .. }),
         }
     }
@@ -69,54 +69,62 @@ impl OwnCertificateError {
 ///
 /// # Errors
 /// [`LocalCertificateError`].
-pub(crate) fn can_prove(
+pub(crate) fn check_local_certificate(
     chain: &[Vec<u8>],
     key: &[u8],
     identity: &Identification,
-) -> Result<(), OwnCertificateError> {
-    let certificates = chain.iter().enumerate().map(|(at, der)| parse(der, at));
+) -> Result<(), LocalCertificateError> {
+    let certificates = chain
+        .iter()
+        .enumerate()
+        .map(|(index, der)| parse(der, index));
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-    let own = certificates.first().ok_or(CertificateError::Missing)?;
+    let leaf = certificates.first().ok_or(CertificateError::Missing)?;
     let key = PublicKey::from_spki(key).map_err(|cause| CertificateError::Key {
-        subject: subject(own),
+        subject: subject(leaf),
         cause,
     })?;
     let mut keys = certificates.iter().map(public_key);
-    match keys.position(|it| it.is_ok_and(|it| it.is_same(&key))) {
+    match keys.position(|it| it.is_ok_and(|it| it.is_same_key(&key))) {
         Some(0) => {}
-        Some(at) => {
-            return Err(OwnCertificateError::Order {
-                subject: certificates.get(at).map(subject).unwrap_or_default(),
-                number: at + 1,
+        Some(index) => {
+            return Err(LocalCertificateError::WrongOrder {
+                subject: certificates.get(index).map(subject).unwrap_or_default(),
+                number: index + 1,
             });
         }
         None => {
-            return Err(OwnCertificateError::Key {
-                subject: subject(own),
+            return Err(LocalCertificateError::KeyMismatch {
+                subject: subject(leaf),
             });
         }
     }
-    let proven = describe(own, i64::MAX)?;
-    let (signs, covers) = (may_authenticate(own), proven.covers(identity));
-    if own.is_ca() && (signs.is_err() || covers.is_err()) {
-        return Err(OwnCertificateError::Authority {
-            subject: subject(own),
+    let leaf_info = build_peer_certificate(leaf, i64::MAX)?;
+    let (usage_check, identity_check) =
+        (check_leaf_usage(leaf), leaf_info.verify_identity(identity));
+    if leaf.is_ca() && (usage_check.is_err() || identity_check.is_err()) {
+        return Err(LocalCertificateError::IsCa {
+            subject: subject(leaf),
         });
     }
-    signs?;
-    covers.map_err(|_| OwnCertificateError::Name {
-        subject: subject(own),
+    usage_check?;
+    identity_check.map_err(|_| LocalCertificateError::IdentityMismatch {
+        subject: subject(leaf),
         identity: identity.clone(),
-        names: proven.names().to_vec(),
+        names: leaf_info.names().to_vec(),
     })
 }
 
-fn listed(names: &[Identification]) -> String {
+fn format_names(names: &[Identification]) -> String {
     /// Maximum number of names to list in an error message.
-    const MOST: usize = 4;
+    const MAX_LISTED_NAMES: usize = 4;
     if names.is_empty() {
         return "its subject name".to_owned();
     }
-    let names: Vec<String> = names.iter().take(MOST).map(ToString::to_string).collect();
+    let names: Vec<String> = names
+        .iter()
+        .take(MAX_LISTED_NAMES)
+        .map(ToString::to_string)
+        .collect();
     names.join(", ")
 }

@@ -15,21 +15,21 @@ use x509_parser::certificate::X509Certificate;
 
 use super::digest::sha1;
 
-use constraint::check_names;
+use constraint::check_name_constraints;
 pub use error::CertificateError;
-pub use local::OwnCertificateError;
+pub use local::LocalCertificateError;
 pub use peer::PeerCertificate;
 
-pub(crate) use local::can_prove;
-use peer::describe;
+pub(crate) use local::check_local_certificate;
+use peer::build_peer_certificate;
 use revocation::{RevocationList, check_revocation};
 use validation::{
-    check_extensions, check_validity, issued, may_authenticate, may_issue, not_issued, parse,
-    public_key,
+    check_ca_usage, check_extensions, check_leaf_usage, check_validity, is_issuer_of, issuer_error,
+    parse, public_key,
 };
 
 /// Maximum number of certificates in a path, including the leaf and excluding the trust anchor.
-const MOST_LINKS: usize = 8;
+const MAX_CHAIN_LEN: usize = 8;
 
 /// Returns the subject of a DER certificate as an RFC 4514 string, without verifying the issuer.
 ///
@@ -62,7 +62,7 @@ impl TrustAnchors {
         let mut anchors = Self::default();
         for (position, der) in certificates.into_iter().enumerate() {
             let certificate = parse(&der, position)?;
-            may_issue(&certificate, 0)?;
+            check_ca_usage(&certificate, 0)?;
             public_key(&certificate)?;
             anchors
                 .key_hashes
@@ -80,14 +80,14 @@ impl TrustAnchors {
         mut self,
         lists: impl IntoIterator<Item = Vec<u8>>,
     ) -> Result<Self, CertificateError> {
-        let anchors = self.parsed()?;
+        let anchors = self.parse_anchors()?;
         let lists = lists.into_iter();
         let lists = lists.map(|der| RevocationList::new(&der, &anchors));
         self.revocation_lists = lists.collect::<Result<_, _>>()?;
         Ok(self)
     }
 
-    fn parsed(&self) -> Result<Vec<X509Certificate<'_>>, CertificateError> {
+    fn parse_anchors(&self) -> Result<Vec<X509Certificate<'_>>, CertificateError> {
         let anchors = self.anchors.iter().enumerate();
         anchors
             .map(|(position, der)| parse(der, position))
@@ -120,33 +120,36 @@ impl TrustAnchors {
         chain: &[&[u8]],
         unix_time: u64,
     ) -> Result<PeerCertificate, CertificateError> {
-        let mut certificates = Vec::with_capacity(chain.len().min(MOST_LINKS));
-        for (position, der) in chain.iter().take(MOST_LINKS).enumerate() {
+        let mut certificates = Vec::with_capacity(chain.len().min(MAX_CHAIN_LEN));
+        for (position, der) in chain.iter().take(MAX_CHAIN_LEN).enumerate() {
             certificates.push(parse(der, position)?);
         }
-        let own = certificates.first().ok_or(CertificateError::Missing)?;
-        let anchors = self.parsed()?;
-        may_authenticate(own)?;
+        let leaf = certificates.first().ok_or(CertificateError::Missing)?;
+        let anchors = self.parse_anchors()?;
+        check_leaf_usage(leaf)?;
         let now = i64::try_from(unix_time).unwrap_or(i64::MAX);
-        let mut current = own;
-        let mut path = vec![own];
-        let mut ends = i64::MAX;
-        for below in 0..MOST_LINKS {
+        let mut current = leaf;
+        let mut path = vec![leaf];
+        let mut not_after = i64::MAX;
+        for depth in 0..MAX_CHAIN_LEN {
             check_validity(current, now)?;
             check_extensions(current)?;
-            ends = ends.min(current.validity().not_after.timestamp());
-            if let Some(anchor) = anchors.iter().find(|anchor| issued(anchor, current)) {
+            not_after = not_after.min(current.validity().not_after.timestamp());
+            if let Some(anchor) = anchors.iter().find(|anchor| is_issuer_of(anchor, current)) {
                 check_validity(anchor, now)?;
-                may_issue(anchor, below)?;
+                check_ca_usage(anchor, depth)?;
                 self.check_issuer(anchor, &path)?;
-                let ends = ends.min(anchor.validity().not_after.timestamp());
-                return describe(own, ends);
+                let not_after = not_after.min(anchor.validity().not_after.timestamp());
+                return build_peer_certificate(leaf, not_after);
             }
-            let sent = certificates.iter().skip(1);
-            let Some(issuer) = sent.clone().find(|candidate| issued(candidate, current)) else {
-                return Err(not_issued(current, anchors.iter().chain(sent)));
+            let intermediates = certificates.iter().skip(1);
+            let Some(issuer) = intermediates
+                .clone()
+                .find(|candidate| is_issuer_of(candidate, current))
+            else {
+                return Err(issuer_error(current, anchors.iter().chain(intermediates)));
             };
-            may_issue(issuer, below)?;
+            check_ca_usage(issuer, depth)?;
             self.check_issuer(issuer, &path)?;
             path.push(issuer);
             current = issuer;
@@ -161,11 +164,11 @@ impl TrustAnchors {
         issuer: &X509Certificate<'_>,
         path: &[&X509Certificate<'_>],
     ) -> Result<(), CertificateError> {
-        for (place, certificate) in path.iter().enumerate() {
+        for (index, certificate) in path.iter().enumerate() {
             // Self-issued CA certificates, used for key rollover, are exempt from name constraints
             // (RFC 5280 §6.1.3 b).
-            if place == 0 || certificate.subject() != certificate.issuer() {
-                check_names(issuer, certificate)?;
+            if index == 0 || certificate.subject() != certificate.issuer() {
+                check_name_constraints(issuer, certificate)?;
             }
         }
         let issued = path.last().ok_or(CertificateError::Missing)?;

@@ -7,37 +7,37 @@ use x509_parser::x509::{AttributeTypeAndValue, RelativeDistinguishedName, X509Na
 
 /// Maximum length of a formatted name in characters, so that a crafted certificate cannot flood the
 /// log.
-const LONGEST: usize = 1024;
+const MAX_NAME_CHARS: usize = 1024;
 
 /// Formats a distinguished name, last RDN first. A truncated name ends with `…`, so that a suffix
 /// pattern cannot match at the truncation point.
-pub(super) fn text(name: &X509Name<'_>) -> String {
-    let mut parts: Vec<String> = name.iter().map(part).collect();
+pub(super) fn format_dn(name: &X509Name<'_>) -> String {
+    let mut parts: Vec<String> = name.iter().map(format_rdn).collect();
     parts.reverse();
     let text = parts.join(",");
-    if text.chars().count() <= LONGEST {
+    if text.chars().count() <= MAX_NAME_CHARS {
         return text;
     }
-    text.chars().take(LONGEST).chain(['…']).collect()
+    text.chars().take(MAX_NAME_CHARS).chain(['…']).collect()
 }
 
 /// Formats a relative distinguished name.
-pub(super) fn part(part: &RelativeDistinguishedName<'_>) -> String {
-    let attributes: Vec<String> = part.iter().map(attribute).collect();
+pub(super) fn format_rdn(part: &RelativeDistinguishedName<'_>) -> String {
+    let attributes: Vec<String> = part.iter().map(format_attribute).collect();
     attributes.join("+")
 }
 
-fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
-    let kind = kind(attribute.attr_type());
-    let value = value(attribute.attr_value());
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let kind = attribute_type_name(attribute.attr_type());
+    let value = format_value(attribute.attr_value());
     format!("{kind}={value}")
 }
 
 /// Returns the RFC 4514 §3 short name of an attribute type, falling back to its registered name and
 /// then to the dotted OID.
-fn kind(kind: &Oid<'_>) -> String {
-    let numbers = kind.to_id_string();
-    let name = match numbers.as_str() {
+fn attribute_type_name(oid: &Oid<'_>) -> String {
+    let dotted = oid.to_id_string();
+    let name = match dotted.as_str() {
         "2.5.4.3" => "CN",
         "2.5.4.6" => "C",
         "2.5.4.7" => "L",
@@ -47,14 +47,14 @@ fn kind(kind: &Oid<'_>) -> String {
         "2.5.4.11" => "OU",
         "0.9.2342.19200300.100.1.1" => "UID",
         "0.9.2342.19200300.100.1.25" => "DC",
-        other => oid2sn(kind, oid_registry()).unwrap_or(other),
+        other => oid2sn(oid, oid_registry()).unwrap_or(other),
     };
     name.to_owned()
 }
 
 /// Formats an attribute value. Strings are escaped. Other values are written as `#` followed by
 /// their hex-encoded DER.
-fn value(value: &Any<'_>) -> String {
+fn format_value(value: &Any<'_>) -> String {
     let text = match value.tag() {
         Tag::BmpString => BmpString::try_from(value).ok().map(|text| text.string()),
         Tag::Utf8String
@@ -66,10 +66,10 @@ fn value(value: &Any<'_>) -> String {
         _ => None,
     };
     match text {
-        Some(text) => escaped(&text),
+        Some(text) => escape(&text),
         None => {
             let der = value.to_der_vec().unwrap_or_default();
-            format!("#{}", hexadecimal("", &der))
+            format!("#{}", encode_hex("", &der))
         }
     }
 }
@@ -78,17 +78,17 @@ fn value(value: &Any<'_>) -> String {
 ///
 /// An escaped value never contains a literal `,`, `+` or `=`, so a pattern such as `*,OU=Branches`
 /// cannot match inside a value.
-fn escaped(text: &str) -> String {
+fn escape(text: &str) -> String {
     text.char_indices()
-        .map(|(at, character)| {
+        .map(|(index, character)| {
             let special = match character {
                 '"' | '+' | ',' | ';' | '<' | '=' | '>' | '\\' => true,
-                '#' => at == 0,
-                ' ' => at == 0 || at + 1 == text.len(),
+                '#' => index == 0,
+                ' ' => index == 0 || index + 1 == text.len(),
                 _ => character.is_control(),
             };
             if special {
-                hexadecimal("\\", character.encode_utf8(&mut [0; 4]).as_bytes())
+                encode_hex("\\", character.encode_utf8(&mut [0; 4]).as_bytes())
             } else {
                 character.to_string()
             }
@@ -97,9 +97,9 @@ fn escaped(text: &str) -> String {
 }
 
 /// Encodes each byte as `prefix` followed by two hex digits.
-fn hexadecimal(before: &str, octets: &[u8]) -> String {
-    octets
+fn encode_hex(prefix: &str, bytes: &[u8]) -> String {
+    bytes
         .iter()
-        .map(|octet| format!("{before}{octet:02X}"))
+        .map(|byte| format!("{prefix}{byte:02X}"))
         .collect()
 }

@@ -59,7 +59,7 @@ impl PeerCertificate {
     ///
     /// # Errors
     /// [`CertificateError::NameNotCovered`].
-    pub fn covers(&self, identity: &Identification) -> Result<(), CertificateError> {
+    pub fn verify_identity(&self, identity: &Identification) -> Result<(), CertificateError> {
         let covered = match identity.id_type {
             IdType::DER_ASN1_DN => identity.data == self.subject_der,
             IdType::FQDN | IdType::RFC822_ADDRESS => self.names.iter().any(|name| {
@@ -79,7 +79,7 @@ impl PeerCertificate {
 
 /// Builds a `PeerCertificate` from a verified certificate. `not_after` is the earliest expiry time
 /// in its path.
-pub(super) fn describe(
+pub(super) fn build_peer_certificate(
     certificate: &X509Certificate<'_>,
     not_after: i64,
 ) -> Result<PeerCertificate, CertificateError> {
@@ -89,19 +89,19 @@ pub(super) fn describe(
         der: certificate.as_raw().to_vec(),
         subject: subject(certificate),
         subject_der: certificate.subject().as_raw().to_vec(),
-        names: names.filter_map(identification).collect(),
+        names: names.filter_map(identity_from_alt_name).collect(),
         public_key: public_key(certificate)?,
         not_after,
     })
 }
 
-fn identification(name: &GeneralName<'_>) -> Option<Identification> {
+fn identity_from_alt_name(name: &GeneralName<'_>) -> Option<Identification> {
     match name {
         GeneralName::DNSName(name) => Some(Identification::fqdn(name)),
-        GeneralName::RFC822Name(address) => Some(Identification::mail(address)),
-        GeneralName::IPAddress(octets) => match octets.len() {
-            4 => Some(Identification::new(IdType::IPV4_ADDRESS, octets)),
-            16 => Some(Identification::new(IdType::IPV6_ADDRESS, octets)),
+        GeneralName::RFC822Name(address) => Some(Identification::email(address)),
+        GeneralName::IPAddress(bytes) => match bytes.len() {
+            4 => Some(Identification::new(IdType::IPV4_ADDRESS, bytes)),
+            16 => Some(Identification::new(IdType::IPV6_ADDRESS, bytes)),
             _ => None,
         },
         _ => None,

@@ -6,7 +6,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use crate::crypto::public_key::{PublicKey, content};
+use crate::crypto::public_key::{PublicKey, sequence_contents};
 
 use super::CertificateError;
 use super::name;
@@ -19,9 +19,9 @@ pub(super) struct RevocationList {
     issuer: Vec<u8>,
     /// Serial numbers of the revoked certificates.
     revoked: BTreeSet<Vec<u8>>,
-    signed: Vec<u8>,
+    tbs_cert_list: Vec<u8>,
     /// The bytes after the tbsCertList: the signature algorithm and the signature.
-    behind: Vec<u8>,
+    after_tbs: Vec<u8>,
     signature: Vec<u8>,
     /// The key that has already verified the signature. Cached because CRLs can be large.
     verified_by: Option<PublicKey>,
@@ -31,7 +31,7 @@ impl RevocationList {
     /// Parses a DER-encoded CRL. If its issuer is one of `anchors`, also verifies its signature.
     pub(super) fn new(
         der: &[u8],
-        authorities: &[X509Certificate<'_>],
+        anchors: &[X509Certificate<'_>],
     ) -> Result<Self, CertificateError> {
         let Ok(([], list)) = CertificateRevocationList::from_der(der) else {
             return Err(CertificateError::RevocationList {
@@ -39,8 +39,8 @@ impl RevocationList {
                 problem: "cannot be parsed",
             });
         };
-        let refused = |problem| CertificateError::RevocationList {
-            issuer: name::text(list.issuer()),
+        let crl_error = |problem| CertificateError::RevocationList {
+            issuer: name::format_dn(list.issuer()),
             problem,
         };
         // Reject CRLs with critical extensions, such as delta CRLs and partitioned CRLs.
@@ -49,42 +49,42 @@ impl RevocationList {
             .flat_map(|it| it.extensions())
             .chain(list.extensions());
         if extensions.any(|extension| extension.critical) {
-            return Err(refused("is not a complete CRL"));
+            return Err(crl_error("is not a complete CRL"));
         }
         let signed = list.tbs_cert_list.as_ref();
-        let behind = content(der).and_then(|inside| inside.get(signed.len()..));
-        let is_whole = list.signature_value.unused_bits == 0
+        let after_tbs = sequence_contents(der).and_then(|fields| fields.get(signed.len()..));
+        let is_well_formed = list.signature_value.unused_bits == 0
             && list.signature_algorithm == list.tbs_cert_list.signature;
-        let mut read = Self {
+        let mut crl = Self {
             issuer: list.issuer().as_raw().to_vec(),
             revoked: list
                 .iter_revoked_certificates()
                 .map(|it| it.raw_serial().to_vec())
                 .collect(),
-            signed: signed.to_vec(),
-            behind: behind
-                .filter(|_| is_whole)
-                .ok_or_else(|| refused("cannot be parsed"))?
+            tbs_cert_list: signed.to_vec(),
+            after_tbs: after_tbs
+                .filter(|_| is_well_formed)
+                .ok_or_else(|| crl_error("cannot be parsed"))?
                 .to_vec(),
             signature: list.signature_value.data.to_vec(),
             verified_by: None,
         };
-        let mut own = authorities
+        let mut issuer_keys = anchors
             .iter()
-            .filter(|it| it.subject().as_raw() == read.issuer)
+            .filter(|it| it.subject().as_raw() == crl.issuer)
             .filter_map(|it| public_key(it).ok())
             .peekable();
-        if own.peek().is_some() {
-            let key = own.find(|key| read.is_signed_by(key));
-            read.verified_by = Some(key.ok_or_else(|| refused("is not signed by its issuer"))?);
+        if issuer_keys.peek().is_some() {
+            let key = issuer_keys.find(|key| crl.is_signed_by(key));
+            crl.verified_by = Some(key.ok_or_else(|| crl_error("is not signed by its issuer"))?);
         }
-        Ok(read)
+        Ok(crl)
     }
 
     fn is_signed_by(&self, key: &PublicKey) -> bool {
         self.verified_by.as_ref() == Some(key)
-            || signature_algorithm(key, &self.behind).is_some_and(|algorithm| {
-                key.verify_with(algorithm, &self.signed, &self.signature)
+            || signature_algorithm(key, &self.after_tbs).is_some_and(|algorithm| {
+                key.verify_with(algorithm, &self.tbs_cert_list, &self.signature)
                     .is_ok()
             })
     }
@@ -99,25 +99,25 @@ pub(super) fn check_revocation(
     issuer: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
 ) -> Result<(), CertificateError> {
-    let named = lists
+    let issuer_crls = lists
         .iter()
         .filter(|list| list.issuer == issuer.subject().as_raw());
-    let named: Vec<&RevocationList> = named.collect();
-    if named.is_empty() {
+    let issuer_crls: Vec<&RevocationList> = issuer_crls.collect();
+    if issuer_crls.is_empty() {
         return Ok(());
     }
     let key = public_key(issuer)?;
-    let mut own = named
+    let mut verified = issuer_crls
         .into_iter()
         .filter(|list| list.is_signed_by(&key))
         .peekable();
-    if own.peek().is_none() {
+    if verified.peek().is_none() {
         return Err(CertificateError::RevocationList {
             issuer: subject(issuer),
             problem: "is not signed by its issuer",
         });
     }
-    if own.any(|list| list.revoked.contains(certificate.raw_serial())) {
+    if verified.any(|list| list.revoked.contains(certificate.raw_serial())) {
         return Err(CertificateError::Revoked {
             subject: subject(certificate),
             issuer: subject(issuer),

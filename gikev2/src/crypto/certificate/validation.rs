@@ -8,18 +8,18 @@ use aws_lc_rs::signature::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::crypto::public_key::{PublicKey, content};
+use crate::crypto::public_key::{PublicKey, sequence_contents};
 use crate::crypto::signature::SignatureAlgorithm;
 
 use super::{CertificateError, name};
 
 /// Maximum size of a certificate in bytes.
-const MOST_OCTETS: usize = 16 * 1024;
+const MAX_CERTIFICATE_LEN: usize = 16 * 1024;
 
 /// Parses a DER certificate. `position` is only used in the error.
 pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, CertificateError> {
     let malformed = CertificateError::Malformed { position };
-    if der.len() > MOST_OCTETS {
+    if der.len() > MAX_CERTIFICATE_LEN {
         return Err(malformed);
     }
     match X509Certificate::from_der(der) {
@@ -30,7 +30,7 @@ pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, 
 
 /// Returns the certificate's subject as an RFC 4514 string.
 pub(super) fn subject(certificate: &X509Certificate<'_>) -> String {
-    name::text(certificate.subject())
+    name::format_dn(certificate.subject())
 }
 
 /// Returns the certificate's public key, or an error if the key is unsupported.
@@ -42,13 +42,16 @@ pub(super) fn public_key(certificate: &X509Certificate<'_>) -> Result<PublicKey,
 }
 
 /// Returns whether the issuer name of `certificate` equals the subject of `issuer`.
-fn names(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+fn issuer_name_matches(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     issuer.subject().as_raw() == certificate.issuer().as_raw()
 }
 
 /// Returns whether `certificate` names `issuer` as its issuer and has a valid signature from it.
-pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
-    if !names(certificate, issuer) {
+pub(super) fn is_issuer_of(
+    issuer: &X509Certificate<'_>,
+    certificate: &X509Certificate<'_>,
+) -> bool {
+    if !issuer_name_matches(certificate, issuer) {
         return false;
     }
     // A signature is a whole number of bytes. Allowing unused bits would let two different
@@ -66,8 +69,10 @@ pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate
     }
     // A certificate is a SEQUENCE of tbsCertificate, signatureAlgorithm and signatureValue.
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
-    let behind = content(certificate.as_raw()).and_then(|inside| inside.get(signed.len()..));
-    let Some(algorithm) = behind.and_then(|behind| signature_algorithm(&key, behind)) else {
+    let after_tbs =
+        sequence_contents(certificate.as_raw()).and_then(|fields| fields.get(signed.len()..));
+    let Some(algorithm) = after_tbs.and_then(|after_tbs| signature_algorithm(&key, after_tbs))
+    else {
         return false;
     };
     let signature = &certificate.signature_value.data;
@@ -76,13 +81,13 @@ pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate
 
 /// Returns the error for a `certificate` that none of the `known` CAs issued: bad signature or
 /// unknown issuer.
-pub(super) fn not_issued<'a, 'c: 'a>(
+pub(super) fn issuer_error<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
 ) -> CertificateError {
-    let issuer = name::text(certificate.issuer());
+    let issuer = name::format_dn(certificate.issuer());
     let subject = subject(certificate);
-    if known.any(|authority| names(certificate, authority)) {
+    if known.any(|ca| issuer_name_matches(certificate, ca)) {
         return CertificateError::BadSignature { subject, issuer };
     }
     CertificateError::UnknownIssuer { subject, issuer }
@@ -94,13 +99,13 @@ pub(super) fn not_issued<'a, 'c: 'a>(
 /// payloads.
 pub(super) fn signature_algorithm(
     key: &PublicKey,
-    behind: &[u8],
+    after_tbs: &[u8],
 ) -> Option<&'static dyn VerificationAlgorithm> {
     PKCS1
         .into_iter()
-        .find(|(identifier, _)| key.is_rsa() && behind.starts_with(identifier))
+        .find(|(identifier, _)| key.is_rsa() && after_tbs.starts_with(identifier))
         .map(|(_, algorithm)| algorithm)
-        .or_else(|| key.verification(SignatureAlgorithm::at_start_of(behind)?))
+        .or_else(|| key.verification_algorithm(SignatureAlgorithm::from_der_prefix(after_tbs)?))
 }
 
 /// RSASSA-PKCS1-v1_5 with SHA-256, SHA-384 and SHA-512 (RFC 4055 §5).
@@ -142,13 +147,13 @@ pub(super) fn check_validity(
 /// Rejects critical extensions that this module does not process (RFC 5280 §4.2). Extended key
 /// usage is not processed.
 pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
-    const UNDERSTOOD: [&str; 4] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
-    let understood = certificate
+    const SUPPORTED_OIDS: [&str; 4] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
+    let all_supported = certificate
         .extensions()
         .iter()
         .filter(|extension| extension.critical)
-        .all(|extension| UNDERSTOOD.contains(&extension.oid.to_id_string().as_str()));
-    if understood {
+        .all(|extension| SUPPORTED_OIDS.contains(&extension.oid.to_id_string().as_str()));
+    if all_supported {
         return Ok(());
     }
     Err(CertificateError::CriticalExtension {
@@ -158,7 +163,7 @@ pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), 
 
 /// Checks that a leaf certificate has a supported key and that its key usage, if present, allows
 /// signing.
-pub(super) fn may_authenticate(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
+pub(super) fn check_leaf_usage(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     public_key(certificate)?;
     match certificate.key_usage() {
         Ok(None) => Ok(()),
@@ -173,29 +178,29 @@ pub(super) fn may_authenticate(certificate: &X509Certificate<'_>) -> Result<(), 
 }
 
 /// Checks that `certificate` may act as a CA with `depth` intermediate CAs between it and the leaf.
-pub(super) fn may_issue(
+pub(super) fn check_ca_usage(
     certificate: &X509Certificate<'_>,
-    below: usize,
+    depth: usize,
 ) -> Result<(), CertificateError> {
-    let refused = |purpose| CertificateError::Purpose {
+    let usage_error = |purpose| CertificateError::Purpose {
         subject: subject(certificate),
         purpose,
     };
     let constraints = match certificate.basic_constraints() {
         Ok(Some(constraints)) if constraints.value.ca => constraints.value,
-        _ => return Err(refused("issue certificates")),
+        _ => return Err(usage_error("issue certificates")),
     };
-    let within = constraints
+    let within_limit = constraints
         .path_len_constraint
-        .is_none_or(|most| u32::try_from(below).is_ok_and(|below| below <= most));
-    if !within {
-        return Err(refused(
+        .is_none_or(|max_depth| u32::try_from(depth).is_ok_and(|depth| depth <= max_depth));
+    if !within_limit {
+        return Err(usage_error(
             "issue certificates beyond its path length constraint",
         ));
     }
     match certificate.key_usage() {
         Ok(None) => Ok(()),
         Ok(Some(usage)) if usage.value.key_cert_sign() => Ok(()),
-        _ => Err(refused("sign certificates")),
+        _ => Err(usage_error("sign certificates")),
     }
 }

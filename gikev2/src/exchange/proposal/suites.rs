@@ -22,7 +22,8 @@ pub enum KeyExchangeChoice {
 
 impl KeyExchangeChoice {
     /// All key exchange choices, in order of preference.
-    pub const PREFERENCE: [Self; 4] = [Self::X25519MlKem768, Self::X25519, Self::P256, Self::P384];
+    pub const PREFERENCE_ORDER: [Self; 4] =
+        [Self::X25519MlKem768, Self::X25519, Self::P256, Self::P384];
 
     /// Returns the key exchange method used in IKE_SA_INIT (transform type 4).
     pub fn method(self) -> KeyExchangeMethod {
@@ -57,13 +58,13 @@ pub struct IkeProposal {
 impl IkeProposal {
     /// The default proposals of both sides, in order of preference.
     pub const DEFAULT: [Self; 3] = [
-        Self::with(KeyExchangeChoice::X25519MlKem768),
-        Self::with(KeyExchangeChoice::X25519),
-        Self::with(KeyExchangeChoice::P384),
+        Self::from_key_exchange(KeyExchangeChoice::X25519MlKem768),
+        Self::from_key_exchange(KeyExchangeChoice::X25519),
+        Self::from_key_exchange(KeyExchangeChoice::P384),
     ];
 
     /// Creates a proposal with the given key exchange and the default PRF, HMAC-SHA-384.
-    pub const fn with(key_exchange: KeyExchangeChoice) -> Self {
+    pub const fn from_key_exchange(key_exchange: KeyExchangeChoice) -> Self {
         Self {
             prf: Prf::HmacSha384,
             key_exchange,
@@ -72,7 +73,7 @@ impl IkeProposal {
 
     /// Returns all supported proposals.
     pub fn all() -> impl Iterator<Item = Self> {
-        KeyExchangeChoice::PREFERENCE
+        KeyExchangeChoice::PREFERENCE_ORDER
             .into_iter()
             .flat_map(|key_exchange| {
                 [Prf::HmacSha256, Prf::HmacSha384, Prf::HmacSha512]
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_proposal_has_a_text_of_its_own() {
+    fn proposal_strings_round_trip() {
         let texts: Vec<String> = IkeProposal::all().map(|it| it.to_string()).collect();
         assert_eq!(texts.len(), 12);
         assert_eq!(texts[1], "AES256GCM-SHA384-X25519MLKEM768");

@@ -17,7 +17,7 @@ use crate::keys::wrap::{self, WrapError};
 use crate::wire::WrappedKey;
 use crate::{Entropy, Secret};
 
-pub use position::{DEGREE, DEPTH, LEAVES, Position};
+pub use position::{DEGREE, DEPTH, MAX_LEAVES, TreePosition};
 
 /// Length of a tree key in bytes, equal to the KW_5649_256 key size.
 pub const KEY_LENGTH: usize = 32;
@@ -25,7 +25,7 @@ pub const KEY_LENGTH: usize = 32;
 /// A key tree node, as used in exports and planned changes.
 pub struct TreeNode {
     /// The node's position in the tree.
-    pub position: Position,
+    pub position: TreePosition,
     /// The key's identifier within the group; never zero.
     pub key_id: u32,
     /// The node's key.
@@ -35,11 +35,11 @@ pub struct TreeNode {
 /// A planned change to the tree. Removals are applied before creations.
 pub struct TreeChange {
     /// The tree's next Key ID at planning time. [`KeyTree::apply`] uses it to detect stale plans.
-    pub planned_from: u32,
+    pub expected_next_key_id: u32,
     /// The tree's next Key ID after the change.
     pub next_key_id: u32,
     /// The nodes to remove.
-    pub removed: Vec<Position>,
+    pub removed: Vec<TreePosition>,
     /// The nodes to create or rekey.
     pub created: Vec<TreeNode>,
 }
@@ -98,7 +98,7 @@ impl From<WrapError> for KeyTreeError {
 
 /// The LKH key tree of one group.
 pub struct KeyTree {
-    nodes: BTreeMap<Position, TreeNode>,
+    nodes: BTreeMap<TreePosition, TreeNode>,
     next_key_id: u32,
 }
 
@@ -155,7 +155,7 @@ impl KeyTree {
     }
 
     /// Returns the position, Key ID and key of every node, ordered by position.
-    pub fn export(&self) -> impl Iterator<Item = (Position, u32, &Secret)> {
+    pub fn export(&self) -> impl Iterator<Item = (TreePosition, u32, &Secret)> {
         self.nodes
             .iter()
             .map(|(position, node)| (*position, node.key_id, &node.key))
@@ -168,19 +168,19 @@ impl KeyTree {
 
     /// Returns whether `leaf` is occupied.
     pub fn contains(&self, leaf: u32) -> bool {
-        self.nodes.contains_key(&Position::leaf(leaf))
+        self.nodes.contains_key(&TreePosition::leaf(leaf))
     }
 
     /// Returns the occupied leaves in ascending order.
     pub fn leaves(&self) -> impl Iterator<Item = u32> {
-        let first = Position::leaf(0);
+        let first = TreePosition::leaf(0);
         self.nodes
             .range(first..)
             .map(|(position, _)| position.index)
     }
 
     /// Returns the lowest free leaf, or `None` if the tree is full.
-    pub fn free_leaf(&self) -> Option<u32> {
+    pub fn first_free_leaf(&self) -> Option<u32> {
         let mut free = 0;
         for used in self.leaves() {
             if used != free {
@@ -188,7 +188,7 @@ impl KeyTree {
             }
             free += 1;
         }
-        (free < LEAVES).then_some(free)
+        (free < MAX_LEAVES).then_some(free)
     }
 
     /// Plans adding a member at `leaf`, generating its leaf key and any missing ancestors.
@@ -202,14 +202,14 @@ impl KeyTree {
         leaf: u32,
         entropy: &mut dyn Entropy,
     ) -> Result<TreeChange, KeyTreeError> {
-        if leaf >= LEAVES {
+        if leaf >= MAX_LEAVES {
             return Err(KeyTreeError::NoSuchLeaf(leaf));
         }
         if self.contains(leaf) {
             return Err(KeyTreeError::LeafInUse(leaf));
         }
-        let missing = Position::leaf(leaf)
-            .path()
+        let missing = TreePosition::leaf(leaf)
+            .path_to_root()
             .filter(|position| !self.nodes.contains_key(position));
         self.plan(Vec::new(), missing, entropy)
     }
@@ -226,16 +226,16 @@ impl KeyTree {
         entropy: &mut dyn Entropy,
     ) -> Result<TreeChange, KeyTreeError> {
         let mut removed = BTreeSet::new();
-        let mut touched = BTreeSet::new();
+        let mut ancestors = BTreeSet::new();
         for &leaf in leaves {
             if !self.contains(leaf) {
                 return Err(KeyTreeError::LeafFree(leaf));
             }
-            removed.insert(Position::leaf(leaf));
-            touched.extend(Position::leaf(leaf).path().skip(1));
+            removed.insert(TreePosition::leaf(leaf));
+            ancestors.extend(TreePosition::leaf(leaf).path_to_root().skip(1));
         }
         // Positions sort by level, so iterating in reverse visits children before their parents.
-        for &position in touched.iter().rev() {
+        for &position in ancestors.iter().rev() {
             let occupied = position
                 .children()
                 .any(|child| self.nodes.contains_key(&child) && !removed.contains(&child));
@@ -243,14 +243,18 @@ impl KeyTree {
                 removed.insert(position);
             }
         }
-        touched.retain(|position| !removed.contains(position));
-        self.plan(removed.into_iter().collect(), touched.into_iter(), entropy)
+        ancestors.retain(|position| !removed.contains(position));
+        self.plan(
+            removed.into_iter().collect(),
+            ancestors.into_iter(),
+            entropy,
+        )
     }
 
     fn plan(
         &self,
-        removed: Vec<Position>,
-        created: impl Iterator<Item = Position>,
+        removed: Vec<TreePosition>,
+        created: impl Iterator<Item = TreePosition>,
         entropy: &mut dyn Entropy,
     ) -> Result<TreeChange, KeyTreeError> {
         let mut next_key_id = self.next_key_id;
@@ -267,7 +271,7 @@ impl KeyTree {
             });
         }
         Ok(TreeChange {
-            planned_from: self.next_key_id,
+            expected_next_key_id: self.next_key_id,
             next_key_id,
             removed,
             created: nodes,
@@ -286,7 +290,7 @@ impl KeyTree {
             .iter()
             .all(|position| self.nodes.contains_key(position));
         let creatable = change.created.iter().all(|node| node.position.is_valid());
-        if change.planned_from != self.next_key_id || !removable || !creatable {
+        if change.expected_next_key_id != self.next_key_id || !removable || !creatable {
             return Err(KeyTreeError::Stale);
         }
         for position in &change.removed {
@@ -310,23 +314,23 @@ impl KeyTree {
         leaf: u32,
         rekey_sa_key: &Secret,
     ) -> Result<RegistrationKeys, KeyTreeError> {
-        let own = self
+        let leaf_node = self
             .nodes
-            .get(&Position::leaf(leaf))
+            .get(&TreePosition::leaf(leaf))
             .ok_or(KeyTreeError::LeafFree(leaf))?;
         let mut wrap_keys = Vec::new();
-        let mut below = own;
-        for position in Position::leaf(leaf).path().skip(1) {
+        let mut child = leaf_node;
+        for position in TreePosition::leaf(leaf).path_to_root().skip(1) {
             let node = self.nodes.get(&position).ok_or(KeyTreeError::Malformed)?;
-            wrap_keys.push(wrapped(node.key_id, &node.key, below)?);
-            below = node;
+            wrap_keys.push(wrap_with_node_key(node.key_id, &node.key, child)?);
+            child = node;
         }
         wrap_keys.reverse();
         Ok(RegistrationKeys {
-            sa_key: wrapped(0, rekey_sa_key, below)?,
+            sa_key: wrap_with_node_key(0, rekey_sa_key, child)?,
             wrap_keys,
-            leaf_key_id: own.key_id,
-            leaf_key: own.key.duplicate(),
+            leaf_key_id: leaf_node.key_id,
+            leaf_key: leaf_node.key.duplicate(),
         })
     }
 
@@ -353,14 +357,14 @@ impl KeyTree {
             }
             for child in created.position.children() {
                 if let Some(child) = self.nodes.get(&child) {
-                    wrap_keys.push(wrapped(node.key_id, &node.key, child)?);
+                    wrap_keys.push(wrap_with_node_key(node.key_id, &node.key, child)?);
                 }
             }
         }
         let mut sa_keys = Vec::new();
         for index in 0..DEGREE {
-            if let Some(node) = self.nodes.get(&Position { level: 1, index }) {
-                sa_keys.push(wrapped(0, new_rekey_sa_key, node)?);
+            if let Some(node) = self.nodes.get(&TreePosition { level: 1, index }) {
+                sa_keys.push(wrap_with_node_key(0, new_rekey_sa_key, node)?);
             }
         }
         Ok(ExclusionKeys { sa_keys, wrap_keys })
@@ -368,10 +372,14 @@ impl KeyTree {
 }
 
 /// Wraps `key` with the key of `node`.
-fn wrapped(key_id: u32, key: &Secret, under: &TreeNode) -> Result<WrappedKey, KeyTreeError> {
+fn wrap_with_node_key(
+    key_id: u32,
+    key: &Secret,
+    node: &TreeNode,
+) -> Result<WrappedKey, KeyTreeError> {
     Ok(WrappedKey {
         key_id,
-        kwk_id: under.key_id,
-        encrypted: wrap::wrap(&under.key, key.as_bytes())?,
+        kwk_id: node.key_id,
+        encrypted: wrap::wrap(&node.key, key.as_bytes())?,
     })
 }

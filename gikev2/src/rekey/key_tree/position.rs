@@ -7,19 +7,19 @@ pub const DEGREE: u32 = 4;
 pub const DEPTH: u8 = 7;
 
 /// Number of leaves in a full tree, and so the maximum size of a group that uses LKH.
-pub const LEAVES: u32 = DEGREE.pow(DEPTH as u32);
+pub const MAX_LEAVES: u32 = DEGREE.pow(DEPTH as u32);
 
 /// The position of a node in the key tree. Level 1 is directly below the root. The children of
 /// node *i* have indexes 4*i* to 4*i* + 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position {
+pub struct TreePosition {
     /// The node's level, from 1 to [`DEPTH`].
     pub level: u8,
     /// The node's zero-based index within its level.
     pub index: u32,
 }
 
-impl Position {
+impl TreePosition {
     /// Returns the position of leaf number `leaf`.
     pub fn leaf(leaf: u32) -> Self {
         Self {
@@ -44,7 +44,7 @@ impl Position {
     }
 
     /// Returns this position followed by its ancestors, up to level 1.
-    pub(super) fn path(self) -> impl Iterator<Item = Self> {
+    pub(super) fn path_to_root(self) -> impl Iterator<Item = Self> {
         std::iter::successors(Some(self), |position| position.parent())
     }
 

@@ -8,7 +8,7 @@ use crate::crypto::PublicKey;
 use crate::exchange::delivery::Deletes;
 use crate::exchange::payloads::Payloads;
 use crate::rekey::content;
-use crate::rekey::rekey_sa::{Authentic, Step};
+use crate::rekey::rekey_sa::{AuthOutcome, AuthenticatedRekey};
 use crate::rekey::{RekeyError, acknowledgement};
 use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notify, RekeySpi, Spi};
 
@@ -16,13 +16,13 @@ use super::Receiver;
 
 /// Allowance for network delay and clock skew, added to the key server's retransmission period to
 /// get a rekey's maximum age.
-const ON_THE_WAY: Duration = Duration::from_secs(10);
+const REKEY_AGE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The result of processing a GSA_REKEY datagram.
 #[derive(Debug)]
-pub enum Received {
+pub enum RekeyOutcome {
     /// A new, authentic rekey that the caller should apply.
-    Accepted(Box<Accepted>),
+    Accepted(Box<AcceptedRekey>),
     /// A retransmission of the Rekey SA's last authentic message. No state changes.
     Duplicate {
         /// The acknowledgement to resend to the datagram's source, without the non-ESP marker.
@@ -34,7 +34,7 @@ pub enum Received {
 }
 
 /// An authenticated and validated GSA_REKEY message with its keys unwrapped.
-pub struct Accepted {
+pub struct AcceptedRekey {
     /// The SPI of the Rekey SA that carried the message.
     pub spi: RekeySpi,
     /// The rekey's Message ID.
@@ -54,7 +54,7 @@ pub struct Accepted {
     pub acknowledgement: Option<Vec<u8>>,
 }
 
-impl std::fmt::Debug for Accepted {
+impl std::fmt::Debug for AcceptedRekey {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Accepted")
@@ -73,7 +73,7 @@ impl Receiver {
     /// # Errors
     ///
     /// See [`Self::handle_at`].
-    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<Received, RekeyError> {
+    pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<RekeyOutcome, RekeyError> {
         self.handle_at(now, None, message)
     }
 
@@ -89,33 +89,35 @@ impl Receiver {
         now: Instant,
         pseudotime_ms: Option<u64>,
         message: &[u8],
-    ) -> Result<Received, RekeyError> {
+    ) -> Result<RekeyOutcome, RekeyError> {
         let header = Header::parse(message).map_err(|_| RekeyError::Header)?;
         if header.exchange != ExchangeType::GSA_REKEY || header.flags.is_response() {
             return Err(RekeyError::Header);
         }
         let spi = header.rekey_spi();
-        let announced = self.announced.contains(&spi);
+        let announced = self.announced_spis.contains(&spi);
         let unknown = || RekeyError::UnknownSpi { announced };
         let index = self.sas.iter().position(|sa| sa.spi == spi);
         let index = index.ok_or_else(unknown)?;
         let parsed = Message::parse(message).map_err(RekeyError::Malformed)?;
-        if !parsed.clear.is_empty() {
+        if !parsed.unencrypted.is_empty() {
             return Err(RekeyError::Header);
         }
-        let sa = self.sas.get_mut(index).filter(|sa| sa.expires > now);
+        let sa = self.sas.get_mut(index).filter(|sa| sa.expires_at > now);
         let sa = sa.ok_or_else(unknown)?;
         match sa.authenticate(now, &parsed, message)? {
-            Step::Incomplete => Ok(Received::Incomplete),
-            Step::Duplicate {
+            AuthOutcome::Incomplete => Ok(RekeyOutcome::Incomplete),
+            AuthOutcome::Duplicate {
                 message_id,
                 acknowledge,
-            } => Ok(Received::Duplicate {
+            } => Ok(RekeyOutcome::Duplicate {
                 acknowledgement: acknowledge
-                    .then(|| self.acknowledge(spi, message_id))
+                    .then(|| self.build_acknowledgement(spi, message_id))
                     .flatten(),
             }),
-            Step::Authentic(authentic) => self.apply(now, pseudotime_ms, index, authentic),
+            AuthOutcome::Authentic(authenticated) => {
+                self.apply(now, pseudotime_ms, index, authenticated)
+            }
         }
     }
 
@@ -125,30 +127,30 @@ impl Receiver {
         now: Instant,
         pseudotime_ms: Option<u64>,
         index: usize,
-        authentic: Authentic,
-    ) -> Result<Received, RekeyError> {
+        authenticated: AuthenticatedRekey,
+    ) -> Result<RekeyOutcome, RekeyError> {
         let sa = self.sas.get(index).ok_or(RekeyError::Header)?;
-        let (spi, message_id) = (sa.spi, authentic.message_id);
-        let new_signer = authentic.new_signer.then(|| sa.auth_key.clone());
-        let (path, chain) = (&self.working_key_path, &authentic.chain);
-        let content = match content::read(now, sa, path, chain, self.private) {
+        let (spi, message_id) = (sa.spi, authenticated.message_id);
+        let new_signer = authenticated.new_signer.then(|| sa.auth_key.clone());
+        let (path, chain) = (&self.working_key_path, &authenticated.chain);
+        let content = match content::parse(now, sa, path, chain, self.private) {
             Err(error @ (RekeyError::Content(_) | RekeyError::Excluded(_))) => {
-                let stated = Payloads::read(chain, self.private).ok();
-                self.refused_policy = stated.and_then(|payloads| payloads.policy);
+                let parsed = Payloads::parse(chain, self.private).ok();
+                self.rejected_policy = parsed.and_then(|payloads| payloads.policy);
                 return Err(error);
             }
             read => read?,
         };
-        if let (Some(gsa), Some(ours_ms)) = (&content.gsa, pseudotime_ms)
-            && let Err(error) = check_age(gsa, ours_ms)
+        if let (Some(gsa), Some(local_ms)) = (&content.gsa, pseudotime_ms)
+            && let Err(error) = check_age(gsa, local_ms)
         {
             // The local pseudotime may be wrong and about to be corrected, so let a retransmission
             // be evaluated again. If an attacker delayed the rekey, its copies are still rejected.
             if let Some(sa) = self.sas.get_mut(index) {
-                sa.take_back(message_id);
+                sa.roll_back(message_id);
             }
             if let Some(auth_key) = new_signer {
-                self.sign_by(&auth_key);
+                self.set_auth_key(&auth_key);
             }
             return Err(error);
         }
@@ -159,13 +161,13 @@ impl Receiver {
             sa.acknowledge_last(now);
         }
         if let Some(gsa) = &content.gsa {
-            self.note_announcements(gsa);
+            self.record_next_spis_and_delay(gsa);
         }
         if let Some(path) = content.new_path {
             self.working_key_path = path;
         }
         if let Some(auth_key) = content.auth_key.or(new_signer) {
-            self.sign_by(&auth_key);
+            self.set_auth_key(&auth_key);
         }
         let new_rekey = content.new_rekey_sa.as_ref().map(|sa| sa.spi);
         if let Some(new) = content.new_rekey_sa {
@@ -179,8 +181,8 @@ impl Receiver {
             }
         }
         self.retire(now, &content.deletes, &content.deleted_rekey_sas);
-        let acknowledgement = self.acknowledge(spi, message_id);
-        Ok(Received::Accepted(Box::new(Accepted {
+        let acknowledgement = self.build_acknowledgement(spi, message_id);
+        Ok(RekeyOutcome::Accepted(Box::new(AcceptedRekey {
             spi,
             message_id,
             gsa: content.gsa,
@@ -193,13 +195,13 @@ impl Receiver {
     }
 
     /// Sets the signature verification key of all Rekey SAs.
-    fn sign_by(&mut self, auth_key: &PublicKey) {
+    fn set_auth_key(&mut self, auth_key: &PublicKey) {
         for sa in &mut self.sas {
             sa.auth_key = auth_key.clone();
         }
     }
 
-    fn acknowledge(&self, spi: RekeySpi, message_id: u32) -> Option<Vec<u8>> {
+    fn build_acknowledgement(&self, spi: RekeySpi, message_id: u32) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         acknowledgement::build(spi, message_id, *registration_id, key).ok()
     }
@@ -207,20 +209,20 @@ impl Receiver {
 
 /// Rejects a rekey that is too old for the key server to still be retransmitting it at pseudotime
 /// `local_ms`.
-fn check_age(gsa: &GroupSecurityAssociation, ours_ms: u64) -> Result<(), RekeyError> {
+fn check_age(gsa: &GroupSecurityAssociation, local_ms: u64) -> Result<(), RekeyError> {
     let Some(group_wide) = &gsa.group_wide else {
         return Ok(());
     };
-    let Some(made_ms) = group_wide.pseudotime_ms else {
+    let Some(created_ms) = group_wide.pseudotime_ms else {
         return Ok(());
     };
     let span = Duration::from_secs(group_wide.rekey_span_seconds.unwrap_or_default().into());
-    let allowed_ms = u64::try_from((span + ON_THE_WAY).as_millis()).unwrap_or(u64::MAX);
-    if ours_ms.saturating_sub(made_ms) > allowed_ms {
+    let max_age_ms = u64::try_from((span + REKEY_AGE_TOLERANCE).as_millis()).unwrap_or(u64::MAX);
+    if local_ms.saturating_sub(created_ms) > max_age_ms {
         return Err(RekeyError::TooOld {
-            made_ms,
-            ours_ms,
-            allowed_ms,
+            created_ms,
+            local_ms,
+            max_age_ms,
         });
     }
     Ok(())

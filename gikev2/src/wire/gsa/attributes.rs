@@ -9,10 +9,10 @@ use crate::wire::reader::Reader;
 pub(crate) struct RawAttribute<'a> {
     pub(crate) attribute_type: u16,
     offset: usize,
-    value: Value<'a>,
+    value: AttributeValue<'a>,
 }
 
-enum Value<'a> {
+enum AttributeValue<'a> {
     Short(u16),
     Long(Reader<'a>),
 }
@@ -20,22 +20,22 @@ enum Value<'a> {
 impl<'a> RawAttribute<'a> {
     /// Returns a `Field` with this attribute's offset and the given name, for error reporting.
     pub(crate) fn field(&self, name: &'static str) -> Field {
-        Field::at(name, self.offset)
+        Field::new(name, self.offset)
     }
 
     /// Returns the value of a short (TV) attribute.
-    pub(crate) fn short(&self, field: &'static str) -> Result<u16, ParseError> {
+    pub(crate) fn short_value(&self, field: &'static str) -> Result<u16, ParseError> {
         match &self.value {
-            Value::Short(value) => Ok(*value),
-            Value::Long(_) => Err(self.wrong_form(field, "in the short form")),
+            AttributeValue::Short(value) => Ok(*value),
+            AttributeValue::Long(_) => Err(self.wrong_form(field, "in the short form")),
         }
     }
 
     /// Returns a reader over the value of a long (TLV) attribute.
-    pub(crate) fn long(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
+    pub(crate) fn long_value(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         match &self.value {
-            Value::Short(_) => Err(self.wrong_form(field, "in the long form")),
-            Value::Long(reader) => Ok(reader.clone()),
+            AttributeValue::Short(_) => Err(self.wrong_form(field, "in the long form")),
+            AttributeValue::Long(reader) => Ok(reader.clone()),
         }
     }
 
@@ -44,10 +44,10 @@ impl<'a> RawAttribute<'a> {
         &self,
         field: &'static str,
     ) -> Result<[u8; N], ParseError> {
-        let mut reader = self.long(field)?;
-        let octets = reader.array(field)?;
+        let mut reader = self.long_value(field)?;
+        let bytes = reader.array(field)?;
         reader.finish(field)?;
-        Ok(octets)
+        Ok(bytes)
     }
 
     /// Stores a short (TV) value in `slot`, rejecting duplicates.
@@ -56,7 +56,7 @@ impl<'a> RawAttribute<'a> {
         slot: &mut Option<u16>,
         field: &'static str,
     ) -> Result<(), ParseError> {
-        self.field(field).set_once(slot, self.short(field)?)
+        self.field(field).set_once(slot, self.short_value(field)?)
     }
 
     /// Stores a 4-byte TLV value in `slot`, rejecting duplicates.
@@ -82,11 +82,11 @@ impl<'a> RawAttribute<'a> {
     /// Returns an owned copy of the attribute.
     pub(crate) fn to_attribute(&self) -> Attribute {
         match &self.value {
-            Value::Short(value) => Attribute::Short {
+            AttributeValue::Short(value) => Attribute::Short {
                 attribute_type: self.attribute_type,
                 value: *value,
             },
-            Value::Long(reader) => Attribute::Long {
+            AttributeValue::Long(reader) => Attribute::Long {
                 attribute_type: self.attribute_type,
                 value: reader.clone().take_rest().to_vec(),
             },
@@ -116,21 +116,21 @@ impl<'r, 'a> AttributeReader<'r, 'a> {
     }
 
     /// Returns the next attribute, or `None` at the end of the structure.
-    pub(crate) fn next(&mut self) -> Result<Option<RawAttribute<'a>>, ParseError> {
+    pub(crate) fn next_attribute(&mut self) -> Result<Option<RawAttribute<'a>>, ParseError> {
         if self.reader.is_empty() {
             return Ok(None);
         }
         let offset = self.reader.offset();
         if self.count == self.limit {
-            return Err(Field::at("attributes", offset).too_many(self.limit));
+            return Err(Field::new("attributes", offset).too_many(self.limit));
         }
         self.count += 1;
         let attribute_type = self.reader.u16("attribute type")?;
         let value = if attribute_type & SHORT_FORM != 0 {
-            Value::Short(self.reader.u16("attribute value")?)
+            AttributeValue::Short(self.reader.u16("attribute value")?)
         } else {
             let length = usize::from(self.reader.u16("attribute length")?);
-            Value::Long(self.reader.sub("attribute value", length)?)
+            AttributeValue::Long(self.reader.sub_reader("attribute value", length)?)
         };
         Ok(Some(RawAttribute {
             attribute_type: attribute_type & !SHORT_FORM,

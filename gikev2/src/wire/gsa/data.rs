@@ -11,7 +11,7 @@ use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
 use super::attributes::AttributeReader;
-use super::{MOST_ATTRIBUTES, transform_of};
+use super::{MAX_ATTRIBUTES, find_transform};
 
 /// The encapsulation of an SA's ESP packets (private attribute ENCAPSULATION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -84,7 +84,7 @@ impl DataSaPolicy {
 
     /// Returns the transform of the given type, if any.
     pub fn transform(&self, transform_type: TransformType) -> Option<&Transform> {
-        transform_of(&self.transforms, transform_type)
+        find_transform(&self.transforms, transform_type)
     }
 
     pub(super) fn parse(
@@ -100,9 +100,9 @@ impl DataSaPolicy {
             protocol,
             ..Self::esp(spi, source, destination, transforms)
         };
-        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
-        while let Some(attribute) = attributes.next()? {
-            if private.hides(attribute.attribute_type) {
+        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        while let Some(attribute) = attributes.next_attribute()? {
+            if private.should_skip(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
@@ -153,35 +153,35 @@ impl DataSaPolicy {
         self.source.write(writer);
         self.destination.write(writer);
         write_transforms(writer, &self.transforms)?;
-        let mut long = |attribute_type: GsaAttributeType, value: &[u8]| {
+        let mut write_tlv = |attribute_type: GsaAttributeType, value: &[u8]| {
             writer.long_attribute(attribute_type.0, value)
         };
         if let Some(seconds) = self.lifetime_seconds {
-            long(GsaAttributeType::KEY_LIFETIME, &seconds.to_be_bytes())?;
+            write_tlv(GsaAttributeType::KEY_LIFETIME, &seconds.to_be_bytes())?;
         }
         for spi in &self.next_spis {
-            long(GsaAttributeType::NEXT_SPI, &spi.0.to_be_bytes())?;
+            write_tlv(GsaAttributeType::NEXT_SPI, &spi.0.to_be_bytes())?;
         }
         if let Some(delay) = self.activation_delay_ms {
-            long(GsaAttributeType::ACTIVATION_DELAY_MS, &delay.to_be_bytes())?;
+            write_tlv(GsaAttributeType::ACTIVATION_DELAY_MS, &delay.to_be_bytes())?;
         }
         if let Some(association) = self.association {
-            long(GsaAttributeType::ASSOCIATION, &association.to_be_bytes())?;
+            write_tlv(GsaAttributeType::ASSOCIATION, &association.to_be_bytes())?;
         }
         if let Some(window) = self.pseudotime_window_ms {
             let value = window.to_be_bytes();
-            long(GsaAttributeType::PSEUDOTIME_WINDOW_MS, &value)?;
+            write_tlv(GsaAttributeType::PSEUDOTIME_WINDOW_MS, &value)?;
         }
         if let Some(encapsulation) = self.encapsulation {
             let value: u16 = match encapsulation {
                 Encapsulation::Raw => 0,
                 Encapsulation::Udp => 1,
             };
-            long(GsaAttributeType::ENCAPSULATION, &value.to_be_bytes())?;
+            write_tlv(GsaAttributeType::ENCAPSULATION, &value.to_be_bytes())?;
         }
         if let Some(kilobytes) = self.lifetime_kilobytes {
             let value = kilobytes.to_be_bytes();
-            long(GsaAttributeType::LIFETIME_KILOBYTES, &value)?;
+            write_tlv(GsaAttributeType::LIFETIME_KILOBYTES, &value)?;
         }
         Attribute::write_all(&self.unknown, writer)
     }

@@ -8,7 +8,7 @@ use crate::wire::reader::Reader;
 use crate::wire::registry::GroupWideAttributeType;
 use crate::wire::writer::Writer;
 
-use super::MOST_ATTRIBUTES;
+use super::MAX_ATTRIBUTES;
 use super::attributes::AttributeReader;
 
 /// The directions in which members apply the group's SAs (private attribute DIRECTION).
@@ -53,9 +53,9 @@ pub struct GroupWidePolicy {
 impl GroupWidePolicy {
     pub(super) fn parse(reader: &mut Reader<'_>, private: PrivateUse) -> Result<Self, ParseError> {
         let mut policy = Self::default();
-        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
-        while let Some(attribute) = attributes.next()? {
-            if private.hides(attribute.attribute_type) {
+        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        while let Some(attribute) = attributes.next_attribute()? {
+            if private.should_skip(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
@@ -74,12 +74,12 @@ impl GroupWidePolicy {
                 }
                 GroupWideAttributeType::ACCESS_LIST => {
                     let field = attribute.field("ACCESS_LIST");
-                    let list = AccessList::parse(&mut attribute.long(field.name)?)?;
+                    let list = AccessList::parse(&mut attribute.long_value(field.name)?)?;
                     field.set_once(&mut policy.access_list, list)?;
                 }
                 GroupWideAttributeType::DIRECTION => {
                     let field = attribute.field("DIRECTION");
-                    let direction = match attribute.short(field.name)? {
+                    let direction = match attribute.short_value(field.name)? {
                         0 => Direction::Both,
                         1 => Direction::ReceiveOnly,
                         other => return Err(field.invalid("0 or 1", other)),
@@ -94,7 +94,7 @@ impl GroupWidePolicy {
                 }
                 GroupWideAttributeType::NEXT_AUTH_KEY => {
                     let field = attribute.field("NEXT_AUTH_KEY");
-                    let key = attribute.long(field.name)?.take_rest().to_vec();
+                    let key = attribute.long_value(field.name)?.take_rest().to_vec();
                     field.set_once(&mut policy.next_auth_key, key)?;
                 }
                 _ => policy.unknown.push(attribute.to_attribute()),
@@ -120,7 +120,7 @@ impl GroupWidePolicy {
         if let Some(list) = &self.access_list {
             let mut value = Writer::new();
             list.write(&mut value)?;
-            writer.long_attribute(GroupWideAttributeType::ACCESS_LIST.0, value.octets())?;
+            writer.long_attribute(GroupWideAttributeType::ACCESS_LIST.0, value.as_bytes())?;
         }
         if let Some(direction) = self.direction {
             let value = match direction {

@@ -19,9 +19,9 @@ pub use group_wide::{Direction, GroupWidePolicy};
 pub use rekey::RekeySaPolicy;
 
 /// Maximum number of SA policies in a GSA payload.
-pub const MOST_POLICIES: usize = 512;
+pub const MAX_POLICIES: usize = 512;
 /// Maximum number of attributes in a policy.
-pub(crate) const MOST_ATTRIBUTES: usize = 64;
+pub(crate) const MAX_ATTRIBUTES: usize = 64;
 
 /// The GSA payload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl SaPolicy {
 }
 
 /// Returns the first transform of the given type.
-pub(crate) fn transform_of(
+pub(crate) fn find_transform(
     transforms: &[Transform],
     transform_type: TransformType,
 ) -> Option<&Transform> {
@@ -83,14 +83,14 @@ impl GroupSecurityAssociation {
     pub fn without_private_attributes(mut self) -> Self {
         for policy in &mut self.policies {
             match policy {
-                SaPolicy::Rekey(policy) => strip(&mut policy.unknown),
+                SaPolicy::Rekey(policy) => strip_private_attributes(&mut policy.unknown),
                 SaPolicy::Data(policy) => {
                     policy.activation_delay_ms = None;
                     policy.association = None;
                     policy.pseudotime_window_ms = None;
                     policy.encapsulation = None;
                     policy.lifetime_kilobytes = None;
-                    strip(&mut policy.unknown);
+                    strip_private_attributes(&mut policy.unknown);
                 }
             }
         }
@@ -101,7 +101,7 @@ impl GroupSecurityAssociation {
             policy.policy_revision = None;
             policy.next_auth_key = None;
             policy.rekey_span_seconds = None;
-            strip(&mut policy.unknown);
+            strip_private_attributes(&mut policy.unknown);
         }
         self
     }
@@ -117,18 +117,18 @@ impl GroupSecurityAssociation {
             let mut body = reader.length_prefixed("GSA policy")?;
             if protocol == ProtocolId::NONE {
                 if gsa.group_wide.is_some() {
-                    return Err(Field::at("GW policy", offset).duplicate());
+                    return Err(Field::new("GW policy", offset).duplicate());
                 }
                 gsa.group_wide = Some(GroupWidePolicy::parse(&mut body, private)?);
                 continue;
             }
-            if gsa.policies.len() == MOST_POLICIES {
-                return Err(Field::at("GSA policies", offset).too_many(MOST_POLICIES));
+            if gsa.policies.len() == MAX_POLICIES {
+                return Err(Field::new("GSA policies", offset).too_many(MAX_POLICIES));
             }
             check_spi_size(protocol, spi_size, offset)?;
             let policy = if protocol == ProtocolId::GIKE_UPDATE {
                 if gsa.rekey().is_some() {
-                    return Err(Field::at("GIKE_UPDATE policy", offset).duplicate());
+                    return Err(Field::new("GIKE_UPDATE policy", offset).duplicate());
                 }
                 SaPolicy::Rekey(RekeySaPolicy::parse(&mut body)?)
             } else {
@@ -145,22 +145,25 @@ impl GroupSecurityAssociation {
             match policy {
                 SaPolicy::Rekey(policy) => {
                     let head = [ProtocolId::GIKE_UPDATE.0, 16];
-                    writer.structure("GIKE_UPDATE policy", head, |writer| policy.write(writer))?;
+                    writer.length_prefixed("GIKE_UPDATE policy", head, |writer| {
+                        policy.write(writer)
+                    })?;
                 }
                 SaPolicy::Data(policy) => {
                     let head = [policy.protocol.0, 4];
-                    writer.structure("data SA policy", head, |writer| policy.write(writer))?;
+                    writer
+                        .length_prefixed("data SA policy", head, |writer| policy.write(writer))?;
                 }
             }
         }
         if let Some(policy) = &self.group_wide {
-            writer.structure("GW policy", [0, 0], |writer| policy.write(writer))?;
+            writer.length_prefixed("GW policy", [0, 0], |writer| policy.write(writer))?;
         }
         Ok(())
     }
 }
 
-fn strip(attributes: &mut Vec<Attribute>) {
+fn strip_private_attributes(attributes: &mut Vec<Attribute>) {
     attributes.retain(|attribute| attribute.attribute_type() < FIRST_PRIVATE_ATTRIBUTE);
 }
 
@@ -175,13 +178,13 @@ pub(crate) fn check_spi_size(
         ProtocolId::GIKE_UPDATE => 16,
         ProtocolId::ESP | ProtocolId::AH => 4,
         other => {
-            let field = Field::at("protocol of a policy or key bag", offset);
+            let field = Field::new("protocol of a policy or key bag", offset);
             return Err(field.invalid("0, 2, 3 or 6", other.0));
         }
     };
     if spi_size == expected {
         return Ok(());
     }
-    let field = Field::at("SPI size of a policy or key bag", offset.saturating_add(1));
+    let field = Field::new("SPI size of a policy or key bag", offset.saturating_add(1));
     Err(field.invalid("16 for GIKE_UPDATE and 4 for ESP and AH", spi_size))
 }

@@ -10,7 +10,7 @@ use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
 use super::attributes::AttributeReader;
-use super::{MOST_ATTRIBUTES, transform_of};
+use super::{MAX_ATTRIBUTES, find_transform};
 
 /// The policy of the Rekey SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct RekeySaPolicy {
 impl RekeySaPolicy {
     /// Returns the transform of the given type, if any.
     pub fn transform(&self, transform_type: TransformType) -> Option<&Transform> {
-        transform_of(&self.transforms, transform_type)
+        find_transform(&self.transforms, transform_type)
     }
 
     pub(super) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
@@ -51,8 +51,8 @@ impl RekeySaPolicy {
             next_spis: Vec::new(),
             unknown: Vec::new(),
         };
-        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
-        while let Some(attribute) = attributes.next()? {
+        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES);
+        while let Some(attribute) = attributes.next_attribute()? {
             match GsaAttributeType(attribute.attribute_type) {
                 GsaAttributeType::KEY_LIFETIME => {
                     attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;

@@ -9,9 +9,9 @@ use gikev2::keys::tree::WorkingKeyPath;
 use gikev2::keys::wrap;
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::key_tree::{
-    DEPTH, ExclusionKeys, KeyTree, KeyTreeError, LEAVES, Position, TreeNode,
+    DEPTH, ExclusionKeys, KeyTree, KeyTreeError, MAX_LEAVES, TreeNode, TreePosition,
 };
-use gikev2::rekey::receiver::{Received, Receiver};
+use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
 use gikev2::rekey::sender::{self, KeyUpdate, NewRekeyKey, RekeyMessage};
 use gikev2::responder::{RekeyKey, RekeyKeyGrant};
 use gikev2::wire::{Delete, GroupSecurityAssociation, SaPolicy, Spi, WrappedKey};
@@ -21,7 +21,7 @@ use test_support::SeededEntropy;
 
 use crate::support::grants;
 use crate::support::group::{
-    SECOND_REKEY_SPI, accepted, ed25519_private_key, new_data_sa, rekey_sa_keys,
+    SECOND_REKEY_SPI, ed25519_private_key, expect_accepted, new_data_sa, rekey_sa_keys,
 };
 use crate::support::{Decision, Pair, member_config, server_config};
 
@@ -41,7 +41,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     let mut keys = Some(keys);
     pair.decide = Box::new(move |_| {
         let keys = keys.take().expect("one registration");
-        let mut grant = grants::signed_by(algorithm, auth_key.clone());
+        let mut grant = grants::with_auth_key(algorithm, auth_key.clone());
         grant.keys.rekey = Some(RekeyKeyGrant {
             spi: grants::REKEY_SPI,
             key: RekeyKey::Wrapped(keys.sa_key),
@@ -50,7 +50,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
         grant.keys.plain_wrap_keys = vec![(keys.leaf_key_id, keys.leaf_key)];
         Decision::accept(grant)
     });
-    let mut registration = pair.registered();
+    let mut registration = pair.expect_registration();
     let material = &registration.rekey.as_ref().expect("a Rekey SA").1;
     assert!(
         material == &grants::rekey_material(),
@@ -68,7 +68,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
 
 /// Builds the first eviction message, which uses the old Rekey SA to send a new Rekey SA to the
 /// remaining members.
-fn eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
+fn build_eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(
             SECOND_REKEY_SPI,
@@ -98,7 +98,7 @@ fn eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
+fn only_remaining_members_can_decrypt_after_eviction() {
     let signer = ed25519_private_key();
     let mut tree = KeyTree::new();
     // Include siblings of an evicted member, and members of both nearby and distant subtrees.
@@ -115,7 +115,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
         .expect("members");
     tree.apply(&change).expect("a fresh plan");
     let new_material = Secret::random(68, &mut entropy);
-    let first = eviction(
+    let first = build_eviction(
         tree.exclusion_keys(&change, &new_material).expect("keys"),
         &signer,
     );
@@ -132,7 +132,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
             data: vec![(spi, &key)],
             ..KeyUpdate::default()
         },
-        deletes: &[Delete::all_data()],
+        deletes: &[Delete::all_data_sas()],
         notifies: &[],
     };
     let second =
@@ -146,12 +146,12 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
             );
             // The group's traffic must not be sent unencrypted until the member has registered
             // again.
-            assert!(receiver.take_refused_policy().is_some());
+            assert!(receiver.take_rejected_policy().is_some());
             // The evicted member must not acknowledge, or the key server would assume that it has
             // the new keys.
             assert!(matches!(
                 receiver.handle(*now + Duration::from_secs(1), &first[0]),
-                Ok(Received::Duplicate {
+                Ok(RekeyOutcome::Duplicate {
                     acknowledgement: None
                 })
             ));
@@ -161,24 +161,24 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
             );
             continue;
         }
-        let message = accepted(receiver, *now, &first);
+        let message = expect_accepted(receiver, *now, &first);
         assert_eq!(message.new_rekey, Some(SECOND_REKEY_SPI), "leaf {leaf}");
         assert!(message.acknowledgement.is_some());
-        let message = accepted(receiver, *now, &second);
+        let message = expect_accepted(receiver, *now, &second);
         assert!(
             message.data[0].1 == key && message.deletes.all_data,
             "leaf {leaf}"
         );
         assert!(matches!(
             receiver.handle(*now, &second[0]),
-            Ok(Received::Duplicate { .. })
+            Ok(RekeyOutcome::Duplicate { .. })
         ));
     }
 }
 
 /// Tries every key that an evicted member held against every wrapped key in the eviction message.
 #[test]
-fn no_old_key_of_the_evicted_unwraps_anything() {
+fn evicted_members_keys_unwrap_no_new_key() {
     let mut entropy = SeededEntropy::new(8);
     let mut tree = KeyTree::new();
     for leaf in 0..40 {
@@ -186,9 +186,9 @@ fn no_old_key_of_the_evicted_unwraps_anything() {
         tree.apply(&change).expect("fresh");
     }
     let material = Secret::random(68, &mut entropy);
-    let own = tree.registration_keys(7, &material).expect("a member");
-    let mut known = vec![(own.leaf_key_id, own.leaf_key)];
-    for wrapped in own.wrap_keys.iter().rev() {
+    let member_keys = tree.registration_keys(7, &material).expect("a member");
+    let mut known = vec![(member_keys.leaf_key_id, member_keys.leaf_key)];
+    for wrapped in member_keys.wrap_keys.iter().rev() {
         let key = known
             .iter()
             .find(|(key_id, _)| *key_id == wrapped.kwk_id)
@@ -213,7 +213,7 @@ fn no_old_key_of_the_evicted_unwraps_anything() {
 }
 
 #[test]
-fn an_eviction_from_a_full_neighbourhood_costs_four_keys_a_level() {
+fn eviction_from_full_subtree_sends_four_keys_per_level() {
     let mut entropy = SeededEntropy::new(9);
     let mut tree = KeyTree::new();
     for leaf in 0..64 {
@@ -232,14 +232,14 @@ fn an_eviction_from_a_full_neighbourhood_costs_four_keys_a_level() {
 }
 
 #[test]
-fn the_last_member_takes_its_branch_along_and_leaves_are_reused() {
+fn prunes_empty_branches_and_reuses_leaves() {
     let mut entropy = SeededEntropy::new(10);
     let mut tree = KeyTree::new();
     for leaf in [0, 1, 5000] {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
-    assert_eq!(tree.free_leaf(), Some(2));
+    assert_eq!(tree.first_free_leaf(), Some(2));
     let change = tree
         .plan_exclusion(&[5000], &mut entropy)
         .expect("a member");
@@ -249,12 +249,12 @@ fn the_last_member_takes_its_branch_along_and_leaves_are_reused() {
     let change = tree.plan_exclusion(&[0, 1], &mut entropy).expect("members");
     tree.apply(&change).expect("fresh");
     assert_eq!(tree.export().count(), 0);
-    assert_eq!(tree.free_leaf(), Some(0));
+    assert_eq!(tree.first_free_leaf(), Some(0));
     assert!(tree.next_key_id() > 10, "key IDs must not be reused");
 }
 
 #[test]
-fn impossible_wishes_are_refused_and_stale_plans_change_nothing() {
+fn rejects_invalid_requests_and_stale_plans() {
     let mut entropy = SeededEntropy::new(11);
     let mut tree = KeyTree::new();
     let first = tree.plan_join(3, &mut entropy).expect("free");
@@ -269,8 +269,8 @@ fn impossible_wishes_are_refused_and_stale_plans_change_nothing() {
         Some(KeyTreeError::LeafInUse(3))
     );
     assert_eq!(
-        tree.plan_join(LEAVES, &mut entropy).err(),
-        Some(KeyTreeError::NoSuchLeaf(LEAVES))
+        tree.plan_join(MAX_LEAVES, &mut entropy).err(),
+        Some(KeyTreeError::NoSuchLeaf(MAX_LEAVES))
     );
     assert_eq!(
         tree.plan_exclusion(&[4], &mut entropy).err(),
@@ -282,7 +282,7 @@ fn impossible_wishes_are_refused_and_stale_plans_change_nothing() {
     );
 }
 
-fn exported(tree: &KeyTree) -> Vec<TreeNode> {
+fn export_nodes(tree: &KeyTree) -> Vec<TreeNode> {
     tree.export()
         .map(|(position, key_id, key)| TreeNode {
             position,
@@ -293,14 +293,14 @@ fn exported(tree: &KeyTree) -> Vec<TreeNode> {
 }
 
 #[test]
-fn an_exported_tree_is_the_same_tree_and_broken_exports_are_refused() {
+fn export_round_trips_and_malformed_import_fails() {
     let mut entropy = SeededEntropy::new(12);
     let mut tree = KeyTree::new();
     for leaf in [0, 9, 100] {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
         tree.apply(&change).expect("fresh");
     }
-    let copy = KeyTree::import(exported(&tree), tree.next_key_id()).expect("a tree");
+    let copy = KeyTree::import(export_nodes(&tree), tree.next_key_id()).expect("a tree");
     let material = grants::rekey_material();
     let (one, other) = (
         tree.registration_keys(9, &material).expect("keys"),
@@ -308,23 +308,23 @@ fn an_exported_tree_is_the_same_tree_and_broken_exports_are_refused() {
     );
     assert_eq!((one.sa_key, one.wrap_keys), (other.sa_key, other.wrap_keys));
 
-    let without_parent = exported(&tree).into_iter().skip(1);
+    let without_parent = export_nodes(&tree).into_iter().skip(1);
     assert_eq!(
         KeyTree::import(without_parent, tree.next_key_id()).err(),
         Some(KeyTreeError::Malformed)
     );
     assert_eq!(
-        KeyTree::import(exported(&tree), 2).err(),
+        KeyTree::import(export_nodes(&tree), 2).err(),
         Some(KeyTreeError::Malformed)
     );
-    let mut twice = exported(&tree);
-    twice.extend(exported(&tree));
+    let mut twice = export_nodes(&tree);
+    twice.extend(export_nodes(&tree));
     assert_eq!(
         KeyTree::import(twice, tree.next_key_id()).err(),
         Some(KeyTreeError::Malformed)
     );
     let outside = TreeNode {
-        position: Position { level: 1, index: 4 },
+        position: TreePosition { level: 1, index: 4 },
         key_id: 1,
         key: Secret::random(32, &mut entropy),
     };
@@ -335,31 +335,31 @@ fn an_exported_tree_is_the_same_tree_and_broken_exports_are_refused() {
 }
 
 /// A member's key tree state, without the rest of the protocol.
-struct Leaf {
+struct TreeMember {
     path: WorkingKeyPath,
-    default: Secret,
+    default_wrap_key: Secret,
 }
 
-impl Leaf {
+impl TreeMember {
     fn join(tree: &mut KeyTree, leaf: u32, material: &Secret, entropy: &mut SeededEntropy) -> Self {
         let change = tree.plan_join(leaf, entropy).expect("free");
         tree.apply(&change).expect("fresh");
         let keys = tree.registration_keys(leaf, material).expect("keys");
-        let default = Secret::random(32, entropy);
-        let encrypted = wrap::wrap(&default, keys.leaf_key.as_bytes()).expect("wraps");
+        let default_wrap_key = Secret::random(32, entropy);
+        let encrypted = wrap::wrap(&default_wrap_key, keys.leaf_key.as_bytes()).expect("wraps");
         let mut wrap_keys = keys.wrap_keys;
         wrap_keys.push(WrappedKey {
             key_id: keys.leaf_key_id,
             kwk_id: 0,
             encrypted,
         });
-        let found = WorkingKeyPath::default()
-            .follow(&default, &[keys.sa_key], &wrap_keys)
+        let unwrapped = WorkingKeyPath::default()
+            .unwrap_sa_key(&default_wrap_key, &[keys.sa_key], &wrap_keys)
             .expect("a path");
-        assert!(&found.key == material);
+        assert!(&unwrapped.key == material);
         Self {
-            path: found.path.expect("new keys"),
-            default,
+            path: unwrapped.path.expect("new keys"),
+            default_wrap_key,
         }
     }
 }
@@ -370,43 +370,43 @@ proptest! {
     /// After each eviction in a random sequence of joins and evictions, exactly the remaining
     /// members can unwrap the new key.
     #[test]
-    fn exactly_the_remaining_members_follow(seed in any::<u64>(), steps in prop::collection::vec((any::<bool>(), 0u32..80), 1..40)) {
+    fn exactly_the_remaining_members_unwrap_new_key(seed in any::<u64>(), steps in prop::collection::vec((any::<bool>(), 0u32..80), 1..40)) {
         let mut entropy = SeededEntropy::new(seed);
         let mut tree = KeyTree::new();
         let mut material = Secret::random(68, &mut entropy);
-        let mut inside: BTreeMap<u32, Leaf> = BTreeMap::new();
-        let mut outside: Vec<Leaf> = Vec::new();
+        let mut members: BTreeMap<u32, TreeMember> = BTreeMap::new();
+        let mut evicted: Vec<TreeMember> = Vec::new();
         for (evict, leaf) in steps {
             if !evict {
                 if !tree.contains(leaf) {
-                    let member = Leaf::join(&mut tree, leaf, &material, &mut entropy);
-                    inside.insert(leaf, member);
+                    let member = TreeMember::join(&mut tree, leaf, &material, &mut entropy);
+                    members.insert(leaf, member);
                 }
                 continue;
             }
-            let Some(member) = inside.remove(&leaf) else { continue };
-            outside.push(member);
+            let Some(member) = members.remove(&leaf) else { continue };
+            evicted.push(member);
             let change = tree.plan_exclusion(&[leaf], &mut entropy).expect("a member");
             tree.apply(&change).expect("fresh");
             let next = Secret::random(68, &mut entropy);
             let keys = tree.exclusion_keys(&change, &next).expect("keys");
-            for (leaf, member) in &mut inside {
-                let found = member.path.follow(&member.default, &keys.sa_keys, &keys.wrap_keys);
-                let found = found.map_err(|error| TestCaseError::fail(format!("leaf {leaf}: {error}")))?;
-                prop_assert!(found.key == next);
-                if let Some(path) = found.path {
+            for (leaf, member) in &mut members {
+                let unwrapped = member.path.unwrap_sa_key(&member.default_wrap_key, &keys.sa_keys, &keys.wrap_keys);
+                let unwrapped = unwrapped.map_err(|error| TestCaseError::fail(format!("leaf {leaf}: {error}")))?;
+                prop_assert!(unwrapped.key == next);
+                if let Some(path) = unwrapped.path {
                     member.path = path;
                 }
             }
-            for member in &outside {
-                prop_assert!(member.path.follow(&member.default, &keys.sa_keys, &keys.wrap_keys).is_err());
+            for member in &evicted {
+                prop_assert!(member.path.unwrap_sa_key(&member.default_wrap_key, &keys.sa_keys, &keys.wrap_keys).is_err());
             }
             material = next;
         }
         let nodes = tree.export().count();
-        prop_assert!(nodes <= inside.len() * usize::from(DEPTH));
-        prop_assert_eq!(tree.leaves().count(), inside.len());
-        let mut octets = [0; 1];
-        entropy.fill(&mut octets);
+        prop_assert!(nodes <= members.len() * usize::from(DEPTH));
+        prop_assert_eq!(tree.leaves().count(), members.len());
+        let mut bytes = [0; 1];
+        entropy.fill(&mut bytes);
     }
 }

@@ -9,36 +9,36 @@ use gikev2::initiator::{Event, InitiatorError};
 use gikev2::responder::RejectReason;
 use gikev2::wire::{IdType, Identification};
 
-use crate::support::pki::{Authority, EXPIRED, Kind, NOW};
+use crate::support::pki::{EXPIRED_YEARS, KeyType, TestCa, VALID_YEARS};
 use crate::support::{Pair, member_config, server_config};
 
 const MEMBER: &str = "m-1.member.getvpn";
 const SERVER: &str = "ks-0.keyserver.getvpn";
 
 fn pair(member: CertificateCredentials, server: CertificateCredentials) -> Pair {
-    pair_over(KeyExchangeChoice::X25519, member, server)
+    pair_with_key_exchange(KeyExchangeChoice::X25519, member, server)
 }
 
-fn pair_over(
+fn pair_with_key_exchange(
     choice: KeyExchangeChoice,
     member: CertificateCredentials,
     server: CertificateCredentials,
 ) -> Pair {
     let mut member_side = member_config();
     member_side.credentials = Credentials::Certificate(member);
-    member_side.proposals = vec![IkeProposal::with(choice)];
+    member_side.proposals = vec![IkeProposal::from_key_exchange(choice)];
     let mut server_side = server_config();
     server_side.pre_shared_keys = None;
     server_side.certificate = Some(server);
     Pair::new(member_side, server_side)
 }
 
-fn registers(kind: Kind, choice: KeyExchangeChoice) {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue(MEMBER, kind, NOW, authority.anchors());
-    let server = authority.issue(SERVER, kind, NOW, authority.anchors());
-    let mut pair = pair_over(choice, member, server);
-    let registration = pair.registered();
+fn assert_registers(key_type: KeyType, choice: KeyExchangeChoice) {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(MEMBER, key_type, VALID_YEARS, ca.anchors());
+    let server = ca.issue(SERVER, key_type, VALID_YEARS, ca.anchors());
+    let mut pair = pair_with_key_exchange(choice, member, server);
+    let registration = pair.expect_registration();
     assert_eq!(registration.peer, Identification::fqdn(SERVER));
     let request = &pair.open_registrations[0].1;
     let certificate = request
@@ -49,32 +49,32 @@ fn registers(kind: Kind, choice: KeyExchangeChoice) {
 }
 
 #[test]
-fn both_ends_prove_themselves_with_rsa_pss() {
-    registers(Kind::RsaPss, KeyExchangeChoice::X25519MlKem768);
-    registers(Kind::RsaPss, KeyExchangeChoice::P256);
+fn authenticates_with_rsa_pss() {
+    assert_registers(KeyType::RsaPss, KeyExchangeChoice::X25519MlKem768);
+    assert_registers(KeyType::RsaPss, KeyExchangeChoice::P256);
 }
 
 #[test]
-fn both_ends_prove_themselves_with_ecdsa_p256() {
-    registers(Kind::EcdsaP256, KeyExchangeChoice::X25519MlKem768);
-    registers(Kind::EcdsaP256, KeyExchangeChoice::P384);
+fn authenticates_with_ecdsa_p256() {
+    assert_registers(KeyType::EcdsaP256, KeyExchangeChoice::X25519MlKem768);
+    assert_registers(KeyType::EcdsaP256, KeyExchangeChoice::P384);
 }
 
 #[test]
-fn both_ends_prove_themselves_with_ecdsa_p384() {
-    registers(Kind::EcdsaP384, KeyExchangeChoice::X25519MlKem768);
-    registers(Kind::EcdsaP384, KeyExchangeChoice::X25519);
+fn authenticates_with_ecdsa_p384() {
+    assert_registers(KeyType::EcdsaP384, KeyExchangeChoice::X25519MlKem768);
+    assert_registers(KeyType::EcdsaP384, KeyExchangeChoice::X25519);
 }
 
 #[test]
-fn both_ends_prove_themselves_with_ed25519() {
-    registers(Kind::Ed25519, KeyExchangeChoice::X25519MlKem768);
-    registers(Kind::Ed25519, KeyExchangeChoice::X25519);
+fn authenticates_with_ed25519() {
+    assert_registers(KeyType::Ed25519, KeyExchangeChoice::X25519MlKem768);
+    assert_registers(KeyType::Ed25519, KeyExchangeChoice::X25519);
 }
 
-fn server_refuses(mut pair: Pair) -> AuthenticationError {
-    match pair.outcome() {
-        Event::Failed(InitiatorError::RefusedByPeer) => {}
+fn expect_server_rejection(mut pair: Pair) -> AuthenticationError {
+    match pair.run_until_event() {
+        Event::Failed(InitiatorError::RejectedByPeer) => {}
         other => panic!("{other:?}"),
     }
     assert!(
@@ -87,19 +87,19 @@ fn server_refuses(mut pair: Pair) -> AuthenticationError {
     }
 }
 
-fn member_refuses(mut pair: Pair) -> AuthenticationError {
-    match pair.outcome() {
+fn expect_member_rejection(mut pair: Pair) -> AuthenticationError {
+    match pair.run_until_event() {
         Event::Failed(InitiatorError::Authentication(error)) => error,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn an_expired_member_certificate_is_refused() {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue(MEMBER, Kind::Ed25519, EXPIRED, authority.anchors());
-    let server = authority.issue(SERVER, Kind::Ed25519, NOW, authority.anchors());
-    let error = server_refuses(pair(member, server));
+fn rejects_expired_member_certificate() {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(MEMBER, KeyType::Ed25519, EXPIRED_YEARS, ca.anchors());
+    let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
+    let error = expect_server_rejection(pair(member, server));
     assert!(
         matches!(
             error,
@@ -110,14 +110,14 @@ fn an_expired_member_certificate_is_refused() {
 }
 
 #[test]
-fn a_member_certificate_of_a_foreign_authority_is_refused() {
-    let (ours, foreign) = (
-        Authority::new("getvpn test authority"),
-        Authority::new("getvpn test authority"),
+fn rejects_member_certificate_from_untrusted_ca() {
+    let (trusted, untrusted) = (
+        TestCa::new("getvpn test authority"),
+        TestCa::new("getvpn test authority"),
     );
-    let member = foreign.issue(MEMBER, Kind::Ed25519, NOW, ours.anchors());
-    let server = ours.issue(SERVER, Kind::Ed25519, NOW, ours.anchors());
-    let error = server_refuses(pair(member, server));
+    let member = untrusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
+    let server = trusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
+    let error = expect_server_rejection(pair(member, server));
     assert!(
         matches!(error, AuthenticationError::Certificate(_)),
         "{error:?}"
@@ -125,11 +125,16 @@ fn a_member_certificate_of_a_foreign_authority_is_refused() {
 }
 
 #[test]
-fn an_identity_the_certificate_does_not_cover_is_refused() {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue("m-2.member.getvpn", Kind::Ed25519, NOW, authority.anchors());
-    let server = authority.issue(SERVER, Kind::Ed25519, NOW, authority.anchors());
-    let error = server_refuses(pair(member, server));
+fn rejects_identity_not_in_certificate() {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(
+        "m-2.member.getvpn",
+        KeyType::Ed25519,
+        VALID_YEARS,
+        ca.anchors(),
+    );
+    let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
+    let error = expect_server_rejection(pair(member, server));
     let expected = matches!(
         error,
         AuthenticationError::Certificate(CertificateError::NameNotCovered { .. })
@@ -138,39 +143,39 @@ fn an_identity_the_certificate_does_not_cover_is_refused() {
 }
 
 #[test]
-fn a_signature_of_another_key_than_the_certificates_is_refused() {
-    let authority = Authority::new("getvpn test authority");
-    let mut member = authority.issue(MEMBER, Kind::Ed25519, NOW, authority.anchors());
-    member.signer = authority
-        .issue(MEMBER, Kind::Ed25519, NOW, authority.anchors())
+fn rejects_signature_from_wrong_key() {
+    let ca = TestCa::new("getvpn test authority");
+    let mut member = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
+    member.signer = ca
+        .issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors())
         .signer;
-    let server = authority.issue(SERVER, Kind::Ed25519, NOW, authority.anchors());
+    let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
     assert_eq!(
-        server_refuses(pair(member, server)),
+        expect_server_rejection(pair(member, server)),
         AuthenticationError::Signature
     );
 }
 
 #[test]
-fn a_key_server_of_a_foreign_authority_is_refused() {
-    let (ours, foreign) = (
-        Authority::new("getvpn test authority"),
-        Authority::new("somebody else"),
+fn rejects_key_server_certificate_from_untrusted_ca() {
+    let (trusted, untrusted) = (
+        TestCa::new("getvpn test authority"),
+        TestCa::new("somebody else"),
     );
-    let member = ours.issue(MEMBER, Kind::Ed25519, NOW, ours.anchors());
-    let server = foreign.issue(SERVER, Kind::Ed25519, NOW, ours.anchors());
+    let member = trusted.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
+    let server = untrusted.issue(SERVER, KeyType::Ed25519, VALID_YEARS, trusted.anchors());
     assert!(matches!(
-        member_refuses(pair(member, server)),
+        expect_member_rejection(pair(member, server)),
         AuthenticationError::Certificate(_)
     ));
 }
 
 #[test]
-fn an_expired_key_server_certificate_is_refused() {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue(MEMBER, Kind::Ed25519, NOW, authority.anchors());
-    let server = authority.issue(SERVER, Kind::Ed25519, EXPIRED, authority.anchors());
-    let error = member_refuses(pair(member, server));
+fn rejects_expired_key_server_certificate() {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
+    let server = ca.issue(SERVER, KeyType::Ed25519, EXPIRED_YEARS, ca.anchors());
+    let error = expect_member_rejection(pair(member, server));
     assert!(
         matches!(
             error,
@@ -181,10 +186,15 @@ fn an_expired_key_server_certificate_is_refused() {
 }
 
 #[test]
-fn another_member_cannot_play_the_key_server() {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue(MEMBER, Kind::Ed25519, NOW, authority.anchors());
-    let impostor = authority.issue("m-2.member.getvpn", Kind::Ed25519, NOW, authority.anchors());
+fn member_certificate_cannot_impersonate_key_server() {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(MEMBER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
+    let impostor = ca.issue(
+        "m-2.member.getvpn",
+        KeyType::Ed25519,
+        VALID_YEARS,
+        ca.anchors(),
+    );
     let mut pair = {
         let mut member_side = member_config();
         member_side.credentials = Credentials::Certificate(member);
@@ -193,27 +203,27 @@ fn another_member_cannot_play_the_key_server() {
         server_side.certificate = Some(impostor);
         Pair::new(member_side, server_side)
     };
-    match pair.outcome() {
+    match pair.run_until_event() {
         Event::Failed(InitiatorError::Authentication(AuthenticationError::IdentityNotAllowed)) => {}
         other => panic!("{other:?}"),
     }
     // Stop well before the idle timeout would close the IKE SA.
     pair.run_for(std::time::Duration::from_secs(7));
-    let told = pair
+    let closed = pair
         .server_events
         .iter()
         .any(|event| matches!(event, gikev2::responder::Event::Closed { .. }));
     assert!(
-        told,
+        closed,
         "the member must notify the impostor, which closes the IKE SA"
     );
 }
 
 #[test]
-fn a_distinguished_name_is_an_identity_too() {
-    let authority = Authority::new("getvpn test authority");
-    let member = authority.issue(MEMBER, Kind::EcdsaP256, NOW, authority.anchors());
-    let server = authority.issue(SERVER, Kind::EcdsaP256, NOW, authority.anchors());
+fn accepts_distinguished_name_identity() {
+    let ca = TestCa::new("getvpn test authority");
+    let member = ca.issue(MEMBER, KeyType::EcdsaP256, VALID_YEARS, ca.anchors());
+    let server = ca.issue(SERVER, KeyType::EcdsaP256, VALID_YEARS, ca.anchors());
     // DER encoding of CN=ks-0.keyserver.getvpn as produced by rcgen: SET, SEQUENCE, commonName,
     // UTF8String.
     let mut name = vec![
@@ -227,20 +237,20 @@ fn a_distinguished_name_is_an_identity_too() {
     let mut server_side = server_config();
     server_side.identity = Identification::distinguished_name(&name);
     server_side.certificate = Some(server);
-    let registration = Pair::new(member_side, server_side).registered();
+    let registration = Pair::new(member_side, server_side).expect_registration();
     assert_eq!(registration.peer.id_type, IdType::DER_ASN1_DN);
 }
 
 #[test]
-fn a_member_with_a_pre_shared_key_does_not_accept_a_certificate_in_return() {
-    let authority = Authority::new("getvpn test authority");
-    let server = authority.issue(SERVER, Kind::Ed25519, NOW, authority.anchors());
+fn psk_member_cannot_register_with_certificate_only_key_server() {
+    let ca = TestCa::new("getvpn test authority");
+    let server = ca.issue(SERVER, KeyType::Ed25519, VALID_YEARS, ca.anchors());
     let mut server_side = server_config();
     server_side.pre_shared_keys = None;
     server_side.certificate = Some(server);
     let mut pair = Pair::new(member_config(), server_side);
     assert!(matches!(
-        pair.outcome(),
-        Event::Failed(InitiatorError::RefusedByPeer)
+        pair.run_until_event(),
+        Event::Failed(InitiatorError::RejectedByPeer)
     ));
 }

@@ -6,13 +6,13 @@ use gikev2::initiator;
 
 fn register_with(choice: KeyExchangeChoice) -> Pair {
     let mut member = member_config();
-    member.proposals = vec![IkeProposal::with(choice)];
+    member.proposals = vec![IkeProposal::from_key_exchange(choice)];
     let mut pair = Pair::new(member, server_config());
-    let registration = pair.registered();
+    let registration = pair.expect_registration();
     assert_eq!(registration.peer, crate::support::server_identity());
     assert_eq!(registration.sender_ids, vec![grants::SENDER_ID]);
     assert_eq!(registration.registration_id, Some(grants::REGISTRATION_ID));
-    assert_eq!(registration.gsa, grants::plain().gsa);
+    assert_eq!(registration.gsa, grants::default_grant().gsa);
     let (spi, material) = registration.rekey.as_ref().expect("a Rekey SA");
     assert_eq!(*spi, grants::REKEY_SPI);
     assert!(material == &grants::rekey_material());
@@ -21,7 +21,10 @@ fn register_with(choice: KeyExchangeChoice) -> Pair {
     let request = &pair.open_registrations[0].1;
     assert_eq!(request.identity, crate::support::member_identity());
     assert!(
-        request.initial && request.acknowledges && request.fragmentation && !request.behind_nat
+        request.is_initial
+            && request.supports_rekey_acks
+            && request.fragmentation
+            && !request.behind_nat
     );
     assert_eq!(request.sender_ids, Some(1));
     assert!(
@@ -36,7 +39,7 @@ fn a_member_registers_over_the_hybrid_key_exchange() {
     let pair = register_with(KeyExchangeChoice::X25519MlKem768);
 
     assert!(
-        pair.wire.iter().any(|sighting| sighting.payload[18] == 43),
+        pair.wire.iter().any(|packet| packet.payload[18] == 43),
         "IKE_INTERMEDIATE was used"
     );
 }
@@ -59,12 +62,12 @@ fn a_member_registers_over_p384() {
 #[test]
 fn the_hybrid_key_exchange_is_preferred_by_default() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
-    assert!(pair.wire.iter().any(|sighting| sighting.payload[18] == 43));
+    pair.expect_registration();
+    assert!(pair.wire.iter().any(|packet| packet.payload[18] == 43));
 }
 
 #[test]
-fn a_wrong_pre_shared_key_is_refused_with_the_same_answer_as_an_unknown_member() {
+fn wrong_psk_and_unknown_member_get_same_response() {
     let mut lengths = Vec::new();
     for (key, identity) in [
         ("some other key of enough length..", "m-1.member.getvpn"),
@@ -76,8 +79,8 @@ fn a_wrong_pre_shared_key_is_refused_with_the_same_answer_as_an_unknown_member()
             gikev2::Secret::from_slice(key.as_bytes()),
         );
         let mut pair = Pair::new(member, server_config());
-        match pair.outcome() {
-            initiator::Event::Failed(initiator::InitiatorError::RefusedByPeer) => {}
+        match pair.run_until_event() {
+            initiator::Event::Failed(initiator::InitiatorError::RejectedByPeer) => {}
             other => panic!("{other:?}"),
         }
         assert_eq!(pair.rejections().len(), 1);
@@ -85,12 +88,12 @@ fn a_wrong_pre_shared_key_is_refused_with_the_same_answer_as_an_unknown_member()
             pair.open_registrations.is_empty(),
             "no registration event must be emitted"
         );
-        let answer = pair
+        let response = pair
             .wire
             .iter()
-            .rfind(|sighting| !sighting.to_server)
+            .rfind(|packet| !packet.to_server)
             .expect("a response");
-        lengths.push(answer.payload.len());
+        lengths.push(response.payload.len());
     }
     assert_eq!(lengths[0], lengths[1]);
 }

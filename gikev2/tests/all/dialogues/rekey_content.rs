@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use gikev2::Secret;
 use gikev2::crypto::signature::Signer;
 use gikev2::rekey::RekeyError;
-use gikev2::rekey::receiver::{Received, Receiver};
+use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
 use gikev2::rekey::sender::{KeyUpdate, NewRekeyKey};
 use gikev2::wire::{
     Delete, GroupSecurityAssociation, Notify, NotifyType, RekeySpi, SaPolicy, Spi, Transform,
 };
 
-use crate::support::grants::{self, counting};
+use crate::support::grants::{self, sequential_key};
 use crate::support::group::{
-    SECOND_REKEY_SPI, WHOLE, accepted, build, delete_data, ed25519_private_key, member,
-    new_data_sa, rekey_sa_keys, worked_example,
+    NO_FRAGMENTATION, SECOND_REKEY_SPI, build_rekey, delete_data, ed25519_private_key,
+    example_rekey, expect_accepted, new_data_sa, registered_member, rekey_sa_keys,
 };
-use crate::support::pki::{Kind, private_key};
+use crate::support::pki::{KeyType, private_key};
 
-fn refused(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError {
+fn expect_rejected(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError {
     match receiver.handle(now, datagram) {
         Err(error) => error,
         Ok(other) => panic!("{other:?}"),
@@ -27,7 +27,7 @@ fn refused(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError
 }
 
 /// Builds a rekey on the first Rekey SA that installs the second Rekey SA with `material`.
-fn successor(message_id: u32, material: &Secret, signer: &dyn Signer) -> Vec<u8> {
+fn build_successor_rekey(message_id: u32, material: &Secret, signer: &dyn Signer) -> Vec<u8> {
     let gsa = GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(
             SECOND_REKEY_SPI,
@@ -39,40 +39,44 @@ fn successor(message_id: u32, material: &Secret, signer: &dyn Signer) -> Vec<u8>
         rekey: Some((SECOND_REKEY_SPI, NewRekeyKey::Plain(material))),
         ..KeyUpdate::default()
     };
-    build(message_id, Some(&gsa), keys, &[], signer)
+    build_rekey(message_id, Some(&gsa), keys, &[], signer)
 }
 
 #[test]
-fn a_new_rekey_sa_takes_over_and_the_old_one_retires() {
+fn new_rekey_sa_replaces_old_after_deactivation_delay() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
-    let material = counting(0x55, 68);
-    let change = successor(0, &material, &signer);
-    let message = accepted(&mut receiver, pair.now, std::slice::from_ref(&change));
+    let (pair, mut receiver) = registered_member(&signer, 0);
+    let material = sequential_key(0x55, 68);
+    let change = build_successor_rekey(0, &material, &signer);
+    let message = expect_accepted(&mut receiver, pair.now, std::slice::from_ref(&change));
     assert_eq!(message.new_rekey, Some(SECOND_REKEY_SPI));
-    assert_eq!(receiver.current(), Some(SECOND_REKEY_SPI));
+    assert_eq!(receiver.active_spi(), Some(SECOND_REKEY_SPI));
 
     // The old Rekey SA accepts new messages until the deactivation delay (DTD) ends. After that it
     // only recognizes duplicates.
-    accepted(
+    expect_accepted(
         &mut receiver,
         pair.now + Duration::from_secs(1),
-        &worked_example(1, &signer, WHOLE),
+        &example_rekey(1, &signer, NO_FRAGMENTATION),
     );
     let late = pair.now + Duration::from_secs(21);
-    let error = refused(&mut receiver, late, &worked_example(2, &signer, WHOLE)[0]);
+    let error = expect_rejected(
+        &mut receiver,
+        late,
+        &example_rekey(2, &signer, NO_FRAGMENTATION)[0],
+    );
     assert_eq!(error, RekeyError::UnknownSpi { announced: false });
     assert!(matches!(
-        receiver.handle(late, &worked_example(1, &signer, WHOLE)[0]),
-        Ok(Received::Duplicate {
+        receiver.handle(late, &example_rekey(1, &signer, NO_FRAGMENTATION)[0]),
+        Ok(RekeyOutcome::Duplicate {
             acknowledgement: Some(_)
         })
     ));
 
     // Message IDs restart at zero on the new Rekey SA.
     let gsa = new_data_sa(Spi(0xc0ff_ee03));
-    let key = counting(7, 36);
-    let over_new = gikev2::rekey::sender::RekeyMessage {
+    let key = sequential_key(7, 36);
+    let rekey_on_new_sa = gikev2::rekey::sender::RekeyMessage {
         spi: SECOND_REKEY_SPI,
         message_id: 0,
         gsa: Some(&gsa),
@@ -84,46 +88,65 @@ fn a_new_rekey_sa_takes_over_and_the_old_one_retires() {
         notifies: &[],
     };
     let datagrams =
-        gikev2::rekey::sender::build(&over_new, &rekey_sa_keys(&material), &signer, None)
+        gikev2::rekey::sender::build(&rekey_on_new_sa, &rekey_sa_keys(&material), &signer, None)
             .expect("a message");
-    accepted(&mut receiver, late, &datagrams);
+    expect_accepted(&mut receiver, late, &datagrams);
     receiver.handle_timeout(late + Duration::from_secs(120));
-    assert!(!receiver.owns(&change), "the old Rekey SA must be removed");
+    assert!(
+        !receiver.matches_message(&change),
+        "the old Rekey SA must be removed"
+    );
 }
 
 #[test]
-fn the_signing_key_can_be_changed_by_a_rekey_and_its_algorithm_cannot() {
+fn rekey_can_change_signing_key_but_not_algorithm() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
-    let (other, rsa) = (private_key(Kind::Ed25519), private_key(Kind::RsaPss));
+    let (pair, mut receiver) = registered_member(&signer, 0);
+    let (other, rsa) = (private_key(KeyType::Ed25519), private_key(KeyType::RsaPss));
     let gsa = new_data_sa(Spi(0xc0ff_ee02));
-    let key = counting(7, 36);
-    let with = |auth_key| KeyUpdate {
+    let key = sequential_key(7, 36);
+    let update_with = |auth_key| KeyUpdate {
         data: vec![(Spi(0xc0ff_ee02), &key)],
         auth_key: Some(auth_key),
         ..KeyUpdate::default()
     };
-    let bad = build(0, Some(&gsa), with(rsa.public_key_spki()), &[], &signer);
+    let bad = build_rekey(
+        0,
+        Some(&gsa),
+        update_with(rsa.public_key_spki()),
+        &[],
+        &signer,
+    );
     assert!(matches!(
-        refused(&mut receiver, pair.now, &bad),
+        expect_rejected(&mut receiver, pair.now, &bad),
         RekeyError::Content(_)
     ));
-    let good = build(1, Some(&gsa), with(other.public_key_spki()), &[], &signer);
-    accepted(&mut receiver, pair.now, &[good]);
-    let old = worked_example(2, &signer, WHOLE);
+    let good = build_rekey(
+        1,
+        Some(&gsa),
+        update_with(other.public_key_spki()),
+        &[],
+        &signer,
+    );
+    expect_accepted(&mut receiver, pair.now, &[good]);
+    let old = example_rekey(2, &signer, NO_FRAGMENTATION);
     assert!(matches!(
-        refused(&mut receiver, pair.now, &old[0]),
+        expect_rejected(&mut receiver, pair.now, &old[0]),
         RekeyError::Signature(_)
     ));
-    accepted(&mut receiver, pair.now, &worked_example(2, &other, WHOLE));
+    expect_accepted(
+        &mut receiver,
+        pair.now,
+        &example_rekey(2, &other, NO_FRAGMENTATION),
+    );
 }
 
 #[test]
-fn a_rekey_to_transport_mode_changes_nothing() {
+fn rejects_rekey_with_transport_mode() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
+    let (pair, mut receiver) = registered_member(&signer, 0);
     let gsa = new_data_sa(Spi(0xc0ff_ee02));
-    let key = counting(7, 36);
+    let key = sequential_key(7, 36);
     let mut rekey = |message_id, notifies: &[Notify]| {
         let message = gikev2::rekey::sender::RekeyMessage {
             spi: grants::REKEY_SPI,
@@ -144,16 +167,16 @@ fn a_rekey_to_transport_mode_changes_nothing() {
         Err(RekeyError::Content(rule)) => assert!(rule.contains("transport mode"), "{rule}"),
         other => panic!("{other:?}"),
     }
-    assert!(matches!(rekey(1, &[]), Ok(Received::Accepted(_))));
+    assert!(matches!(rekey(1, &[]), Ok(RekeyOutcome::Accepted(_))));
 }
 
 #[test]
-fn every_form_of_deletion_is_understood() {
+fn handles_every_kind_of_delete() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
+    let (pair, mut receiver) = registered_member(&signer, 0);
     let mut delete = |message_id, deletes: &[Delete]| {
-        let datagram = build(message_id, None, KeyUpdate::default(), deletes, &signer);
-        accepted(&mut receiver, pair.now, &[datagram])
+        let datagram = build_rekey(message_id, None, KeyUpdate::default(), deletes, &signer);
+        expect_accepted(&mut receiver, pair.now, &[datagram])
             .deletes
             .clone()
     };
@@ -162,7 +185,7 @@ fn every_form_of_deletion_is_understood() {
         (named.data, named.all_data, named.excluded),
         (vec![grants::DATA_SPI], false, false)
     );
-    let all = delete(1, &[Delete::all_data()]);
+    let all = delete(1, &[Delete::all_data_sas()]);
     assert_eq!(
         (all.data, all.all_data, all.excluded),
         (vec![], true, false)
@@ -173,39 +196,42 @@ fn every_form_of_deletion_is_understood() {
         (vec![], false, false),
         "an IKE SA delete in a rekey must be ignored"
     );
-    let out = delete(3, &[Delete::all_data(), Delete::exclusion()]);
-    assert_eq!((out.data, out.all_data, out.excluded), (vec![], true, true));
+    let exclusion = delete(3, &[Delete::all_data_sas(), Delete::exclusion()]);
+    assert_eq!(
+        (exclusion.data, exclusion.all_data, exclusion.excluded),
+        (vec![], true, true)
+    );
 }
 
 #[test]
 fn the_whole_gsa_can_be_deleted_at_once() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
-    let datagram = build(
+    let (pair, mut receiver) = registered_member(&signer, 0);
+    let datagram = build_rekey(
         0,
         None,
         KeyUpdate::default(),
         &[Delete::Everything],
         &signer,
     );
-    let message = accepted(&mut receiver, pair.now, &[datagram]);
+    let message = expect_accepted(&mut receiver, pair.now, &[datagram]);
     assert!(message.deletes.all_data && message.deletes.excluded);
-    assert_eq!(receiver.current(), None);
-    let next = worked_example(1, &signer, WHOLE);
+    assert_eq!(receiver.active_spi(), None);
+    let next = example_rekey(1, &signer, NO_FRAGMENTATION);
     assert!(matches!(
-        refused(&mut receiver, pair.now, &next[0]),
+        expect_rejected(&mut receiver, pair.now, &next[0]),
         RekeyError::UnknownSpi { .. }
     ));
 }
 
 #[test]
-fn authentic_messages_that_break_the_rules_change_nothing() {
+fn authenticated_rekey_with_invalid_content_is_not_applied() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
+    let (pair, mut receiver) = registered_member(&signer, 0);
     let spi = Spi(0xc0ff_ee02);
-    let key = counting(7, 36);
-    let short = counting(7, 32);
-    let material = counting(0x55, 68);
+    let key = sequential_key(7, 36);
+    let short = sequential_key(7, 32);
+    let material = sequential_key(0x55, 68);
     let plain = || new_data_sa(spi);
     let data = || KeyUpdate {
         data: vec![(spi, &key)],
@@ -222,13 +248,13 @@ fn authentic_messages_that_break_the_rules_change_nothing() {
 
     let mut with_bits = plain();
     with_bits.group_wide = Some(grants::group_wide(true));
-    let mut no_life = plain();
+    let mut no_lifetime = plain();
     let mut esn = plain();
     let mut doubled = plain();
     doubled
         .policies
         .push(SaPolicy::Data(grants::data_policy(spi)));
-    if let Some(SaPolicy::Data(policy)) = no_life.policies.first_mut() {
+    if let Some(SaPolicy::Data(policy)) = no_lifetime.policies.first_mut() {
         policy.lifetime_seconds = None;
     }
     if let Some(SaPolicy::Data(policy)) = esn.policies.first_mut() {
@@ -241,7 +267,7 @@ fn authentic_messages_that_break_the_rules_change_nothing() {
     };
     let cases: Vec<(&str, GroupSecurityAssociation, KeyUpdate<'_>)> = vec![
         ("GWP_SENDER_ID_BITS", with_bits, data()),
-        ("no lifetime", no_life, data()),
+        ("no lifetime", no_lifetime, data()),
         ("64-bit sequence numbers", esn, data()),
         ("a policy twice", doubled, data()),
         ("a policy without key", plain(), KeyUpdate::default()),
@@ -288,34 +314,34 @@ fn authentic_messages_that_break_the_rules_change_nothing() {
         ),
     ];
     let mut message_id = 0;
-    for (what, gsa, keys) in cases {
-        let datagram = build(message_id, Some(&gsa), keys, &[], &signer);
-        let error = refused(&mut receiver, pair.now, &datagram);
+    for (label, gsa, keys) in cases {
+        let datagram = build_rekey(message_id, Some(&gsa), keys, &[], &signer);
+        let error = expect_rejected(&mut receiver, pair.now, &datagram);
         assert!(
             matches!(error, RekeyError::Content(_) | RekeyError::Unreadable(_)),
-            "{what}: {error:?}"
+            "{label}: {error:?}"
         );
         message_id += 1;
     }
-    let nothing = build(message_id, None, KeyUpdate::default(), &[], &signer);
+    let empty = build_rekey(message_id, None, KeyUpdate::default(), &[], &signer);
     assert!(matches!(
-        refused(&mut receiver, pair.now, &nothing),
+        expect_rejected(&mut receiver, pair.now, &empty),
         RekeyError::Content(_)
     ));
-    assert_eq!(receiver.current(), Some(grants::REKEY_SPI));
-    accepted(
+    assert_eq!(receiver.active_spi(), Some(grants::REKEY_SPI));
+    expect_accepted(
         &mut receiver,
         pair.now,
-        &worked_example(message_id + 1, &signer, WHOLE),
+        &example_rekey(message_id + 1, &signer, NO_FRAGMENTATION),
     );
 }
 
 #[test]
-fn a_rekey_may_repeat_the_policy_of_the_rekey_sa_it_comes_over() {
+fn rekey_may_repeat_policy_of_its_own_rekey_sa() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
+    let (pair, mut receiver) = registered_member(&signer, 0);
     let spi = gikev2::wire::Spi(0x2222);
-    let material = counting(0x40, 36);
+    let material = sequential_key(0x40, 36);
     let gsa = GroupSecurityAssociation {
         policies: vec![
             SaPolicy::Rekey(grants::rekey_policy(grants::REKEY_SPI, None)),
@@ -327,16 +353,16 @@ fn a_rekey_may_repeat_the_policy_of_the_rekey_sa_it_comes_over() {
         data: vec![(spi, &material)],
         ..KeyUpdate::default()
     };
-    let datagram = build(0, Some(&gsa), keys, &[], &signer);
-    let taken = accepted(&mut receiver, pair.now, &[datagram]);
-    assert_eq!((taken.data.len(), taken.new_rekey), (1, None));
-    assert_eq!(receiver.current(), Some(grants::REKEY_SPI));
+    let datagram = build_rekey(0, Some(&gsa), keys, &[], &signer);
+    let message = expect_accepted(&mut receiver, pair.now, &[datagram]);
+    assert_eq!((message.data.len(), message.new_rekey), (1, None));
+    assert_eq!(receiver.active_spi(), Some(grants::REKEY_SPI));
 }
 
 #[test]
-fn an_announced_successor_is_recognised_without_its_rekey() {
+fn recognizes_announced_spi_after_missed_rekey() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 0);
+    let (pair, mut receiver) = registered_member(&signer, 0);
     let mut policy = grants::rekey_policy(SECOND_REKEY_SPI, None);
     let third = RekeySpi(*b"rekeysa5rekeysa6");
     policy.next_spis = vec![third];
@@ -344,45 +370,45 @@ fn an_announced_successor_is_recognised_without_its_rekey() {
         policies: vec![SaPolicy::Rekey(policy)],
         group_wide: None,
     };
-    let material = counting(0x55, 68);
+    let material = sequential_key(0x55, 68);
     let keys = KeyUpdate {
         rekey: Some((SECOND_REKEY_SPI, NewRekeyKey::Plain(&material))),
         ..KeyUpdate::default()
     };
-    accepted(
+    expect_accepted(
         &mut receiver,
         pair.now,
-        &[build(0, Some(&gsa), keys, &[], &signer)],
+        &[build_rekey(0, Some(&gsa), keys, &[], &signer)],
     );
-    let mut lost = worked_example(5, &ed25519_private_key(), WHOLE)[0].clone();
+    let mut lost = example_rekey(5, &ed25519_private_key(), NO_FRAGMENTATION)[0].clone();
     lost[..16].copy_from_slice(&third.0);
     assert_eq!(
-        refused(&mut receiver, pair.now, &lost),
+        expect_rejected(&mut receiver, pair.now, &lost),
         RekeyError::UnknownSpi { announced: true }
     );
 }
 
 #[test]
-fn a_registration_is_overtaken_by_what_it_does_not_know_of_and_by_nothing_else() {
+fn receiver_is_ahead_only_of_registration_that_missed_a_rekey() {
     let signer = ed25519_private_key();
-    let key = counting(0x55, 68);
-    let out = [Delete::all_data(), Delete::exclusion()];
+    let key = sequential_key(0x55, 68);
+    let exclusion = [Delete::all_data_sas(), Delete::exclusion()];
     let messages = [
-        worked_example(5, &signer, WHOLE).remove(0),
-        successor(5, &key, &signer),
-        build(5, None, KeyUpdate::default(), &out, &signer),
+        example_rekey(5, &signer, NO_FRAGMENTATION).remove(0),
+        build_successor_rekey(5, &key, &signer),
+        build_rekey(5, None, KeyUpdate::default(), &exclusion, &signer),
     ];
     for message in messages {
-        let (mut pair, mut receiver) = member(&signer, 5);
+        let (mut pair, mut receiver) = registered_member(&signer, 5);
         let parameters = crate::support::registration_parameters();
         assert!(
             pair.member
                 .register(pair.now, parameters, &mut pair.entropy)
         );
-        let mut registration = pair.registered();
+        let mut registration = pair.expect_registration();
         assert!(!receiver.is_ahead_of(&registration), "nothing is newer");
         let before = receiver.position();
-        accepted(&mut receiver, pair.now, &[message]);
+        expect_accepted(&mut receiver, pair.now, &[message]);
         assert!(receiver.is_ahead_of(&registration));
         assert_ne!(receiver.position(), before);
         // A registration whose initial Message ID accounts for the rekey is up to date, even for an
@@ -390,16 +416,20 @@ fn a_registration_is_overtaken_by_what_it_does_not_know_of_and_by_nothing_else()
         if let Some(SaPolicy::Rekey(policy)) = registration.gsa.policies.first_mut() {
             policy.initial_message_id = Some(6);
         }
-        let replaced = receiver.current() == Some(SECOND_REKEY_SPI);
+        let replaced = receiver.active_spi() == Some(SECOND_REKEY_SPI);
         assert_eq!(receiver.is_ahead_of(&registration), replaced);
     }
 }
 
 #[test]
-fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
+fn stale_registration_does_not_roll_back_replay_state() {
     let signer = ed25519_private_key();
-    let (pair, mut receiver) = member(&signer, 5);
-    accepted(&mut receiver, pair.now, &worked_example(9, &signer, WHOLE));
+    let (pair, mut receiver) = registered_member(&signer, 5);
+    expect_accepted(
+        &mut receiver,
+        pair.now,
+        &example_rekey(9, &signer, NO_FRAGMENTATION),
+    );
     // Apply a registration that predates message 9.
     let algorithm = signer.algorithm().algorithm_identifier();
     let mut again = crate::support::Pair::new(
@@ -408,20 +438,20 @@ fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
     );
     let auth_key = signer.public_key_spki().to_vec();
     again.decide = Box::new(move |_| {
-        crate::support::Decision::accept(grants::signed_by(algorithm, auth_key.clone()))
+        crate::support::Decision::accept(grants::with_auth_key(algorithm, auth_key.clone()))
     });
-    let mut registration = again.registered();
+    let mut registration = again.expect_registration();
     receiver
         .handle_registration(pair.now, &mut registration)
         .expect("the same group");
-    let old = worked_example(9, &signer, WHOLE);
+    let old = example_rekey(9, &signer, NO_FRAGMENTATION);
     assert!(matches!(
         receiver.handle(pair.now + Duration::from_secs(1), &old[0]),
-        Ok(Received::Duplicate { .. })
+        Ok(RekeyOutcome::Duplicate { .. })
     ));
-    let older = worked_example(8, &signer, WHOLE);
+    let older = example_rekey(8, &signer, NO_FRAGMENTATION);
     assert!(matches!(
-        refused(&mut receiver, pair.now, &older[0]),
+        expect_rejected(&mut receiver, pair.now, &older[0]),
         RekeyError::Replayed { expected: 10, .. }
     ));
 }

@@ -13,15 +13,15 @@ use crate::support::{
 };
 
 /// Returns a grant whose response is too large for one packet.
-fn long_answer() -> Decision {
-    let mut grant = grants::plain();
+fn large_grant() -> Decision {
+    let mut grant = grants::default_grant();
     grant.keys.wrap_keys = Vec::new();
     grant.keys.auth_key = Some(vec![7; 1500]);
     Decision::accept(grant)
 }
 
 #[test]
-fn a_bad_link_delays_registration_and_does_not_prevent_it() {
+fn registers_over_unreliable_link() {
     for seed in 1..40 {
         let mut pair = Pair::with_seed(member_config(), server_config(), seed);
         pair.link = Link {
@@ -30,7 +30,7 @@ fn a_bad_link_delays_registration_and_does_not_prevent_it() {
             jitter: Duration::from_millis(200),
             ..Link::default()
         };
-        let registration = pair.registered();
+        let registration = pair.expect_registration();
         assert!(
             registration.data[0].1 == grants::data_material(),
             "seed {seed}"
@@ -44,66 +44,59 @@ fn a_bad_link_delays_registration_and_does_not_prevent_it() {
 }
 
 #[test]
-fn small_packets_get_through_as_fragments() {
+fn fragments_messages_for_small_mtu() {
     let mut member = member_config();
     let mut server = server_config();
     member.fragment_size = 548;
     server.fragment_size = 548;
     let mut pair = Pair::new(member, server);
-    pair.link.longest = 548;
-    pair.decide = Box::new(|_| long_answer());
-    let registration = pair.registered();
+    pair.link.max_payload = 548;
+    pair.decide = Box::new(|_| large_grant());
+    let registration = pair.expect_registration();
     assert_eq!(registration.auth_key.as_ref().map(Vec::len), Some(1500));
-    let fragments = pair
-        .wire
-        .iter()
-        .filter(|sighting| sighting.payload[16] == 53);
+    let fragments = pair.wire.iter().filter(|packet| packet.payload[16] == 53);
     assert!(
-        fragments.clone().any(|sighting| sighting.to_server),
+        fragments.clone().any(|packet| packet.to_server),
         "the ML-KEM key must be fragmented"
     );
     assert!(
-        fragments.clone().any(|sighting| !sighting.to_server),
+        fragments.clone().any(|packet| !packet.to_server),
         "the registration response must be fragmented"
     );
-    assert!(
-        pair.wire
-            .iter()
-            .all(|sighting| sighting.payload.len() <= 548)
-    );
+    assert!(pair.wire.iter().all(|packet| packet.payload.len() <= 548));
 }
 
 #[test]
-fn a_way_that_loses_large_packets_gets_small_ones_after_some_repetitions_in_both_directions() {
+fn falls_back_to_small_fragments_when_large_packets_are_lost() {
     // UDP payload sizes for IPv4 packets of 1200 bytes and of 576 bytes, the smallest size used.
-    for longest in [1200 - 28, 576 - 28] {
+    for max_payload in [1200 - 28, 576 - 28] {
         let mut pair = Pair::new(member_config(), server_config());
-        pair.link.longest = longest;
-        pair.decide = Box::new(|_| long_answer());
-        let registration = pair.registered();
+        pair.link.max_payload = max_payload;
+        pair.decide = Box::new(|_| large_grant());
+        let registration = pair.expect_registration();
         assert_eq!(registration.auth_key.as_ref().map(Vec::len), Some(1500));
     }
 }
 
 #[test]
-fn a_short_request_can_ask_for_a_long_answer_in_small_packets() {
+fn small_request_can_trigger_refragmentation_of_large_response() {
     let mut server = server_config();
     let mut member = member_config();
-    let classic = vec![IkeProposal::with(KeyExchangeChoice::X25519)];
+    let classic = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)];
     (member.proposals, server.proposals) = (classic.clone(), classic);
     let mut pair = Pair::new(member, server);
-    pair.link.longest = 1172;
-    pair.decide = Box::new(|_| long_answer());
-    pair.registered();
+    pair.link.max_payload = 1172;
+    pair.decide = Box::new(|_| large_grant());
+    pair.expect_registration();
     let to_server = |length: usize| {
-        let mut sent = pair.wire.iter().filter(|sighting| sighting.to_server);
-        sent.any(|sighting| sighting.payload.len() > length)
+        let mut sent = pair.wire.iter().filter(|packet| packet.to_server);
+        sent.any(|packet| packet.payload.len() > length)
     };
     assert!(!to_server(1172), "every request was short enough");
 }
 
 #[test]
-fn fragments_survive_loss_repetition_and_reordering() {
+fn fragments_survive_loss_duplication_and_reordering() {
     for seed in 1..20 {
         let mut member = member_config();
         let mut server = server_config();
@@ -114,59 +107,59 @@ fn fragments_survive_loss_repetition_and_reordering() {
             loss_percent: 15,
             duplicate_percent: 30,
             jitter: Duration::from_millis(100),
-            longest: 548,
+            max_payload: 548,
             ..Link::default()
         };
-        pair.registered();
+        pair.expect_registration();
         assert_eq!(pair.open_registrations.len(), 1, "seed {seed}");
     }
 }
 
 #[test]
-fn repeated_requests_get_the_identical_answer() {
+fn retransmitted_request_gets_identical_response() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     let wire = pair.wire.clone();
     let last_request = wire
         .iter()
-        .rfind(|sighting| sighting.to_server)
+        .rfind(|packet| packet.to_server)
         .expect("GSA_AUTH");
-    let answer = wire
+    let response = wire
         .iter()
-        .rfind(|sighting| !sighting.to_server)
+        .rfind(|packet| !packet.to_server)
         .expect("the GSA_AUTH response");
     for _ in 0..3 {
         let before = pair.wire.len();
         pair.inject_to_server(member_address(), &last_request.payload);
-        pair.collect();
+        pair.drain_outputs();
         assert_eq!(pair.wire.len(), before + 1);
-        assert_eq!(pair.wire[before].payload, answer.payload);
+        assert_eq!(pair.wire[before].payload, response.payload);
         // A replay gets no response if it comes from another address or sooner than a member would
         // retransmit.
-        let elsewhere = std::net::SocketAddr::from(([203, 0, 113, 1], 848));
-        pair.inject_to_server(elsewhere, &last_request.payload);
+        let other_address = std::net::SocketAddr::from(([203, 0, 113, 1], 848));
+        pair.inject_to_server(other_address, &last_request.payload);
         pair.inject_to_server(member_address(), &last_request.payload);
-        pair.collect();
+        pair.drain_outputs();
         assert_eq!(pair.wire.len(), before + 1);
         pair.run_for(Duration::from_millis(200));
     }
     assert_eq!(pair.open_registrations.len(), 1);
     // Older requests are outside the window.
     let before = pair.wire.len();
-    for sighting in wire
+    for packet in wire
         .iter()
-        .filter(|sighting| sighting.to_server && *sighting != last_request)
+        .filter(|packet| packet.to_server && *packet != last_request)
     {
-        if sighting.payload[18] != 34 {
-            pair.inject_to_server(member_address(), &sighting.payload);
+        if packet.payload[18] != 34 {
+            pair.inject_to_server(member_address(), &packet.payload);
         }
     }
-    pair.collect();
+    pair.drain_outputs();
     assert_eq!(pair.wire.len(), before);
 }
 
 #[test]
-fn only_the_first_fragment_of_a_repetition_asks_for_the_answer() {
+fn only_first_retransmitted_fragment_triggers_response() {
     // Stop as soon as GSA_AUTH is sent, so that IKE_INTERMEDIATE is the last request the key server
     // received.
     let mut member = member_config();
@@ -177,7 +170,7 @@ fn only_the_first_fragment_of_a_repetition_asks_for_the_answer() {
         if pair
             .wire
             .iter()
-            .any(|sighting| sighting.to_server && sighting.payload[18] == 39)
+            .any(|packet| packet.to_server && packet.payload[18] == 39)
         {
             pair.link.loss_percent = 100;
             break;
@@ -186,17 +179,15 @@ fn only_the_first_fragment_of_a_repetition_asks_for_the_answer() {
     let sent: Vec<_> = pair
         .wire
         .iter()
-        .filter(|sighting| {
-            sighting.to_server && sighting.payload[16] == 53 && sighting.payload[18] == 43
-        })
+        .filter(|packet| packet.to_server && packet.payload[16] == 53 && packet.payload[18] == 43)
         .cloned()
         .collect();
-    let answers = |pair: &mut Pair, payload: &[u8]| {
+    let responses = |pair: &mut Pair, payload: &[u8]| {
         let before = pair.wire.len();
         pair.inject_to_server(member_address(), payload);
         while let Some(transmit) = pair.server.poll_transmit() {
             assert_eq!(transmit.remote, member_address());
-            pair.wire.push(crate::support::Sighting {
+            pair.wire.push(crate::support::CapturedPacket {
                 to_server: false,
                 local: transmit.local,
                 remote: transmit.remote,
@@ -205,12 +196,12 @@ fn only_the_first_fragment_of_a_repetition_asks_for_the_answer() {
         }
         pair.wire.len() - before
     };
-    assert!(answers(&mut pair, &sent[0].payload) > 0);
-    assert_eq!(answers(&mut pair, &sent[1].payload), 0);
+    assert!(responses(&mut pair, &sent[0].payload) > 0);
+    assert_eq!(responses(&mut pair, &sent[1].payload), 0);
 }
 
 #[test]
-fn repetitions_are_absorbed_while_the_owner_decides() {
+fn ignores_retransmissions_while_decision_is_pending() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.decide = Box::new(|_| Decision::Wait);
     pair.run_for(Duration::from_secs(5));
@@ -218,52 +209,52 @@ fn repetitions_are_absorbed_while_the_owner_decides() {
     let requests = pair
         .wire
         .iter()
-        .filter(|sighting| sighting.to_server && sighting.payload[18] == 39)
+        .filter(|packet| packet.to_server && packet.payload[18] == 39)
         .count();
     assert!(requests > 2, "the member retransmitted its request");
-    let answers = pair
+    let responses = pair
         .wire
         .iter()
-        .filter(|sighting| !sighting.to_server && sighting.payload[18] == 39)
+        .filter(|packet| !packet.to_server && packet.payload[18] == 39)
         .count();
     assert_eq!(
-        answers, 0,
+        responses, 0,
         "no response must be sent before the caller decides"
     );
     let handle = pair.open_registrations[0].0;
     pair.server
-        .accept(pair.now, handle, grants::plain(), &mut pair.entropy)
+        .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy)
         .expect("still open");
-    pair.registered();
+    pair.expect_registration();
     let again = pair
         .server
-        .accept(pair.now, handle, grants::plain(), &mut pair.entropy);
-    assert_eq!(again, Err(responder::AnswerError::Stale));
+        .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy);
+    assert_eq!(again, Err(responder::RespondError::Stale));
 }
 
 #[test]
-fn an_owner_that_never_decides_means_registration_failed() {
+fn decision_timeout_results_in_registration_failed() {
     let mut member = member_config();
-    member.retransmission.repetitions = 30;
+    member.retransmission.max_retransmissions = 30;
     let mut pair = Pair::new(member, server_config());
     pair.decide = Box::new(|_| Decision::Wait);
     assert!(matches!(
-        pair.outcome(),
-        Event::Refused(responder::Refusal::RegistrationFailed)
+        pair.run_until_event(),
+        Event::Rejected(responder::RegistrationRejection::RegistrationFailed)
     ));
     let handle = pair.open_registrations[0].0;
     assert!(
         pair.server
-            .accept(pair.now, handle, grants::plain(), &mut pair.entropy)
+            .accept(pair.now, handle, grants::default_grant(), &mut pair.entropy)
             .is_err()
     );
 }
 
 #[test]
-fn an_idle_ike_sa_is_deleted_by_the_key_server_and_the_member_stays_registered() {
+fn key_server_deletes_idle_ike_sa() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
-    assert!(matches!(pair.outcome(), Event::Deleted));
+    pair.expect_registration();
+    assert!(matches!(pair.run_until_event(), Event::Deleted));
     assert!(pair.member.is_closed());
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
     assert!(matches!(
@@ -273,9 +264,9 @@ fn an_idle_ike_sa_is_deleted_by_the_key_server_and_the_member_stays_registered()
 }
 
 #[test]
-fn a_lost_delete_is_repeated_and_a_dead_member_is_forgotten() {
+fn retransmits_delete_then_drops_ike_sa_of_dead_member() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     pair.link.loss_percent = 100;
     pair.run_for(Duration::from_secs(200));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
@@ -295,7 +286,7 @@ fn a_lost_delete_is_repeated_and_a_dead_member_is_forgotten() {
 #[test]
 fn the_member_can_delete_probe_leave_and_register_again() {
     let mut pair = Pair::new(member_config(), server_config());
-    let first = pair.registered();
+    let first = pair.expect_registration();
     let (now, group) = (pair.now, first.group.clone());
     assert!(pair.member.probe(now, &mut pair.entropy));
     assert!(
@@ -309,13 +300,13 @@ fn the_member_can_delete_probe_leave_and_register_again() {
         pair.member
             .register(pair.now, parameters, &mut pair.entropy)
     );
-    pair.registered();
+    pair.expect_registration();
     let again = &pair.open_registrations[1].1;
-    assert!(!again.initial);
+    assert!(!again.is_initial);
     assert_eq!(again.identity, crate::support::member_identity());
 
     assert!(pair.member.leave(pair.now, &group, true, &mut pair.entropy));
-    assert!(matches!(pair.outcome(), Event::Left));
+    assert!(matches!(pair.run_until_event(), Event::Left));
     let left = pair.server_events.iter().any(|event| {
         matches!(event, responder::Event::Left { group, reason, .. }
             if *group == Identification::group(crate::support::GROUP)
@@ -324,19 +315,19 @@ fn the_member_can_delete_probe_leave_and_register_again() {
     assert!(left);
 
     assert!(pair.member.delete(pair.now, &mut pair.entropy));
-    assert!(matches!(pair.outcome(), Event::Deleted));
+    assert!(matches!(pair.run_until_event(), Event::Deleted));
     pair.run_for(Duration::from_secs(6));
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
 }
 
 #[test]
-fn an_old_answer_is_not_taken_for_the_answer_to_a_new_request() {
+fn old_response_does_not_match_new_request() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     let old = pair
         .wire
         .iter()
-        .rfind(|sighting| !sighting.to_server)
+        .rfind(|packet| !packet.to_server)
         .expect("a response")
         .payload
         .clone();
@@ -347,25 +338,25 @@ fn an_old_answer_is_not_taken_for_the_answer_to_a_new_request() {
     );
     pair.inject_to_member(&old);
     assert!(pair.member.poll_event().is_none());
-    pair.registered();
+    pair.expect_registration();
 }
 
 #[test]
 fn a_probe_of_a_dead_key_server_fails() {
     let mut pair = Pair::new(member_config(), server_config());
-    pair.registered();
+    pair.expect_registration();
     pair.link.loss_percent = 100;
     assert!(pair.member.probe(pair.now, &mut pair.entropy));
-    assert!(matches!(pair.outcome(), Event::Failed(_)));
+    assert!(matches!(pair.run_until_event(), Event::Failed(_)));
 }
 
 #[test]
 fn childless_authentication_needs_no_group() {
     let mut member = member_config();
-    member.purpose = gikev2::initiator::Purpose::ChildlessAuthentication;
-    member.proposals = vec![IkeProposal::with(KeyExchangeChoice::X25519)];
+    member.purpose = gikev2::initiator::IkeSaPurpose::ChildlessAuthentication;
+    member.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::X25519)];
     let mut pair = Pair::new(member, server_config());
-    match pair.outcome() {
+    match pair.run_until_event() {
         Event::Authenticated { peer } => assert_eq!(peer, crate::support::server_identity()),
         other => panic!("{other:?}"),
     }
@@ -382,14 +373,14 @@ fn childless_authentication_needs_no_group() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_octets_on_the_wire() {
+fn same_seed_produces_same_packets() {
     let run = || {
         let mut pair = Pair::with_seed(member_config(), server_config(), 99);
         pair.link.loss_percent = 20;
-        pair.registered();
+        pair.expect_registration();
         pair.wire
             .into_iter()
-            .map(|sighting| sighting.payload)
+            .map(|packet| packet.payload)
             .collect::<Vec<_>>()
     };
     assert!(run() == run());

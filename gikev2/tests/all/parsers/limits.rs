@@ -1,13 +1,16 @@
 //! Tests of size limits. Parsers must reject oversized input before copying it, and writers must
 //! fail instead of truncating.
 
-use gikev2::wire::id::LONGEST_IDENTIFICATION;
-use gikev2::wire::payload::MOST_PAYLOADS;
-use gikev2::wire::sa::{MOST_PROPOSALS, MOST_TRANSFORMS};
+use gikev2::wire::id::MAX_IDENTIFICATION_LEN;
+use gikev2::wire::payload::MAX_PAYLOADS;
+use gikev2::wire::sa::{MAX_PROPOSALS, MAX_TRANSFORMS};
 use gikev2::wire::*;
 
 fn too_long(payload: Payload) -> bool {
-    matches!(Chain::write(&[payload]), Err(WriteError::TooLong { .. }))
+    matches!(
+        PayloadChain::write(&[payload]),
+        Err(WriteError::TooLong { .. })
+    )
 }
 
 fn wrapped_key(key_id: u32) -> WrappedKey {
@@ -19,12 +22,12 @@ fn wrapped_key(key_id: u32) -> WrappedKey {
 }
 
 #[test]
-fn a_length_that_does_not_fit_its_field_is_an_error_and_never_cut() {
-    let octets = vec![0; 70_000];
-    assert!(too_long(Payload::VendorId(VendorId(octets.clone()))));
-    assert!(too_long(Payload::Certificate(Certificate::x509(&octets))));
+fn length_overflow_is_an_error() {
+    let bytes = vec![0; 70_000];
+    assert!(too_long(Payload::VendorId(VendorId(bytes.clone()))));
+    assert!(too_long(Payload::Certificate(Certificate::x509(&bytes))));
     assert!(too_long(Payload::GroupIdentification(
-        Identification::key_id(&octets[..=LONGEST_IDENTIFICATION])
+        Identification::key_id(&bytes[..=MAX_IDENTIFICATION_LEN])
     )));
     assert!(too_long(Payload::Authentication(
         Authentication::Signature {
@@ -79,8 +82,13 @@ fn a_length_that_does_not_fit_its_field_is_an_error_and_never_cut() {
 }
 
 #[test]
-fn what_the_format_cannot_say_is_not_written() {
-    let invalid = |payload| matches!(Chain::write(&[payload]), Err(WriteError::Invalid { .. }));
+fn writer_rejects_unrepresentable_values() {
+    let invalid = |payload| {
+        matches!(
+            PayloadChain::write(&[payload]),
+            Err(WriteError::Invalid { .. })
+        )
+    };
     assert!(invalid(Payload::Nonce(Nonce(vec![0; 15]))));
     assert!(invalid(Payload::SecurityAssociation(SecurityAssociation {
         proposals: Vec::new(),
@@ -95,8 +103,8 @@ fn what_the_format_cannot_say_is_not_written() {
     })));
     let mut policy = DataSaPolicy::esp(
         Spi(256),
-        TrafficSelector::addresses(AddressRange::ANY_V4),
-        TrafficSelector::addresses(AddressRange::ANY_V4),
+        TrafficSelector::from_addresses(AddressRange::ANY_V4),
+        TrafficSelector::from_addresses(AddressRange::ANY_V4),
         Vec::new(),
     );
     let gsa = |policy: &DataSaPolicy| {
@@ -134,38 +142,35 @@ fn what_the_format_cannot_say_is_not_written() {
 }
 
 #[test]
-fn readers_stop_at_their_limits() {
-    let too_many = |chain: &Chain, limit: usize| matches!(chain.parse(), Err(ParseError::TooMany { limit: found, .. }) if found == limit);
+fn parsers_enforce_count_limits() {
+    let too_many = |chain: &PayloadChain, limit: usize| matches!(chain.parse(), Err(ParseError::TooMany { limit: found, .. }) if found == limit);
     let notify = Payload::Notify(Notify::empty(NotifyType::INITIAL_CONTACT));
-    let most = vec![notify.clone(); MOST_PAYLOADS];
-    let mut chain = Chain::write(&most).expect("fits");
-    assert_eq!(chain.parse(), Ok(most));
+    let at_limit = vec![notify.clone(); MAX_PAYLOADS];
+    let mut chain = PayloadChain::write(&at_limit).expect("fits");
+    assert_eq!(chain.parse(), Ok(at_limit));
     // Prepend one more payload manually, because the writer enforces the same limit.
-    let mut octets = vec![PayloadType::NOTIFY.0, 0, 0, 8, 0, 0, 0x40, 0];
-    octets.extend_from_slice(&chain.octets);
-    chain.octets = octets.into();
-    assert!(too_many(&chain, MOST_PAYLOADS));
-    assert!(Chain::write(&vec![notify; MOST_PAYLOADS + 1]).is_err());
+    let mut bytes = vec![PayloadType::NOTIFY.0, 0, 0, 8, 0, 0, 0x40, 0];
+    bytes.extend_from_slice(&chain.bytes);
+    chain.bytes = bytes.into();
+    assert!(too_many(&chain, MAX_PAYLOADS));
+    assert!(PayloadChain::write(&vec![notify; MAX_PAYLOADS + 1]).is_err());
 
     let proposals = |proposals: usize, transforms: usize| {
         let transforms = vec![Transform::prf(PrfId(5)); transforms];
-        Chain::write(&[Payload::SecurityAssociation(SecurityAssociation {
+        PayloadChain::write(&[Payload::SecurityAssociation(SecurityAssociation {
             proposals: vec![Proposal::new(1, ProtocolId::IKE, transforms); proposals],
         })])
         .expect("fits")
     };
-    assert!(proposals(MOST_PROPOSALS, MOST_TRANSFORMS).parse().is_ok());
-    assert!(too_many(&proposals(MOST_PROPOSALS + 1, 1), MOST_PROPOSALS));
-    assert!(too_many(
-        &proposals(1, MOST_TRANSFORMS + 1),
-        MOST_TRANSFORMS
-    ));
+    assert!(proposals(MAX_PROPOSALS, MAX_TRANSFORMS).parse().is_ok());
+    assert!(too_many(&proposals(MAX_PROPOSALS + 1, 1), MAX_PROPOSALS));
+    assert!(too_many(&proposals(1, MAX_TRANSFORMS + 1), MAX_TRANSFORMS));
 }
 
 /// Uses about the largest key tree update that fits in one bag. Every member of a full group must
 /// be able to parse it.
 #[test]
-fn a_bag_full_of_tree_keys_is_read() {
+fn parses_key_bag_near_maximum_size() {
     let bag = MemberKeyBag {
         wrap_keys: (1..=1250).map(wrapped_key).collect(),
         ..MemberKeyBag::default()
@@ -173,6 +178,6 @@ fn a_bag_full_of_tree_keys_is_read() {
     let payload = Payload::KeyDownload(KeyDownload {
         bags: vec![KeyBag::Member(bag)],
     });
-    let chain = Chain::write(std::slice::from_ref(&payload)).expect("fits");
+    let chain = PayloadChain::write(std::slice::from_ref(&payload)).expect("fits");
     assert_eq!(chain.parse(), Ok(vec![payload]));
 }

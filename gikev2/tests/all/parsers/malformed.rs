@@ -3,7 +3,7 @@
 
 use gikev2::wire::*;
 
-pub(crate) fn octets(text: &str) -> Vec<u8> {
+pub(crate) fn decode_hex(text: &str) -> Vec<u8> {
     let digits: String = text
         .chars()
         .filter(|digit| !digit.is_whitespace())
@@ -13,19 +13,19 @@ pub(crate) fn octets(text: &str) -> Vec<u8> {
 
 /// Parses one payload whose body is the hex string `content`.
 pub(crate) fn parse(payload_type: PayloadType, content: &str) -> Result<Vec<Payload>, ParseError> {
-    let content = octets(content);
+    let content = decode_hex(content);
     let length = u16::try_from(content.len() + 4).expect("short");
-    let octets = [&[0, 0], length.to_be_bytes().as_slice(), &content].concat();
+    let bytes = [&[0, 0], length.to_be_bytes().as_slice(), &content].concat();
     let first = payload_type;
-    Chain {
+    PayloadChain {
         first,
-        octets: octets.into(),
+        bytes: bytes.into(),
     }
     .parse()
 }
 
 /// Returns the name of the field that the parse error refers to.
-pub(crate) fn field(result: Result<Vec<Payload>, ParseError>) -> &'static str {
+pub(crate) fn error_field(result: Result<Vec<Payload>, ParseError>) -> &'static str {
     match result.expect_err("malformed") {
         ParseError::Truncated { field, .. }
         | ParseError::Length { field, .. }
@@ -37,11 +37,11 @@ pub(crate) fn field(result: Result<Vec<Payload>, ParseError>) -> &'static str {
     }
 }
 
-const NUMBERS: &str = "00000008 05000002";
+const SN_TRANSFORM: &str = "00000008 05000002";
 
 #[test]
-fn deletions_have_the_spi_size_and_count_of_their_protocol() {
-    for (what, content) in [
+fn delete_validates_spi_size_and_count() {
+    for (label, content) in [
         ("delete protocol", "04040001 c0ffee01"),
         ("delete SPI size", "03100001 c0ffee01"),
         ("delete SPI size", "01080001 c0ffee01c0ffee01"),
@@ -53,17 +53,17 @@ fn deletions_have_the_spi_size_and_count_of_their_protocol() {
         ("deleted SPIs", "0304ffff c0ffee01"),
     ] {
         assert_eq!(
-            field(parse(PayloadType::DELETE, content)),
-            what,
+            error_field(parse(PayloadType::DELETE, content)),
+            label,
             "{content}"
         );
     }
 }
 
 #[test]
-fn fields_of_the_other_payloads_are_checked() {
-    let repeat = |octets: usize| "00".repeat(octets);
-    for (what, payload_type, content) in [
+fn rejects_invalid_payload_fields() {
+    let repeat = |bytes: usize| "00".repeat(bytes);
+    for (label, payload_type, content) in [
         (
             "identification",
             PayloadType::IDENTIFICATION_INITIATOR,
@@ -109,22 +109,22 @@ fn fields_of_the_other_payloads_are_checked() {
         (
             "number of transforms",
             PayloadType::SECURITY_ASSOCIATION,
-            format!("00000010 01010002 {NUMBERS}"),
+            format!("00000010 01010002 {SN_TRANSFORM}"),
         ),
         (
             "proposal last substructure",
             PayloadType::SECURITY_ASSOCIATION,
-            format!("01000010 01010001 {NUMBERS}"),
+            format!("01000010 01010001 {SN_TRANSFORM}"),
         ),
         (
             "proposal",
             PayloadType::SECURITY_ASSOCIATION,
-            format!("00000012 01010001 {NUMBERS} 0000"),
+            format!("00000012 01010001 {SN_TRANSFORM} 0000"),
         ),
         (
             "payload",
             PayloadType::SECURITY_ASSOCIATION,
-            format!("00000010 01010001 {NUMBERS} 00"),
+            format!("00000010 01010001 {SN_TRANSFORM} 00"),
         ),
         (
             "certificate encoding",
@@ -133,8 +133,8 @@ fn fields_of_the_other_payloads_are_checked() {
         ),
     ] {
         assert_eq!(
-            field(parse(payload_type, &content)),
-            what,
+            error_field(parse(payload_type, &content)),
+            label,
             "{payload_type} {content}"
         );
     }
@@ -144,17 +144,17 @@ fn fields_of_the_other_payloads_are_checked() {
 fn unknown_payloads_are_skipped_unless_they_are_critical() {
     let known = "0000000c 0000402d 00000001";
     for payload_type in [47, 48, 54, 200] {
-        let skipped = Chain {
+        let skipped = PayloadChain {
             first: PayloadType(payload_type),
-            octets: octets(&format!("29000006 abcd {known}")).into(),
+            bytes: decode_hex(&format!("29000006 abcd {known}")).into(),
         };
         assert_eq!(
             skipped.parse(),
             Ok(vec![Payload::Notify(Notify::group_sender(1))])
         );
-        let critical = Chain {
+        let critical = PayloadChain {
             first: PayloadType(payload_type),
-            octets: octets(&format!("29800006 abcd {known}")).into(),
+            bytes: decode_hex(&format!("29800006 abcd {known}")).into(),
         };
         assert_eq!(
             critical.parse(),
@@ -164,29 +164,29 @@ fn unknown_payloads_are_skipped_unless_they_are_critical() {
         );
     }
     // The Critical bit is ignored for known payload types.
-    let chain = Chain {
+    let chain = PayloadChain {
         first: PayloadType::NOTIFY,
-        octets: octets("0080000c 0000402d 00000001").into(),
+        bytes: decode_hex("0080000c 0000402d 00000001").into(),
     };
     assert!(chain.parse().is_ok());
 }
 
 #[test]
-fn encrypted_payloads_end_a_message_and_are_never_inside_another() {
+fn encrypted_payload_must_be_last_and_not_nested() {
     for payload_type in [PayloadType::ENCRYPTED, PayloadType::ENCRYPTED_FRAGMENT] {
         let content = "00".repeat(60);
-        assert_eq!(field(parse(payload_type, &content)), "payload type");
+        assert_eq!(error_field(parse(payload_type, &content)), "payload type");
     }
-    let message = |next: &str, behind: &str| {
-        let length = 28 + octets(behind).len();
-        octets(&format!(
-            "0102030405060708 1112131415161718 {next}202708 00000001 {length:08x} {behind}"
+    let message = |next: &str, body: &str| {
+        let length = 28 + decode_hex(body).len();
+        decode_hex(&format!(
+            "0102030405060708 1112131415161718 {next}202708 00000001 {length:08x} {body}"
         ))
     };
     let sealed = "00".repeat(25);
     let whole = message("2e", &format!("2900001d {sealed}"));
     assert!(Message::parse(&whole).is_ok_and(|message| message.protected.is_some()));
-    for (what, datagram) in [
+    for (label, datagram) in [
         (
             "trailing bytes",
             message("2e", &format!("2900001d {sealed} 00")),
@@ -206,19 +206,19 @@ fn encrypted_payloads_end_a_message_and_are_never_inside_another() {
         ("no fragment numbers", message("35", "29000006 0001")),
         (
             "version 1",
-            message("2e", &format!("2900001d {sealed}")).tap(|octets| octets[17] = 0x10),
+            message("2e", &format!("2900001d {sealed}")).tap(|bytes| bytes[17] = 0x10),
         ),
         (
             "a wrong length",
-            message("2e", &format!("2900001d {sealed}")).tap(|octets| octets[27] ^= 1),
+            message("2e", &format!("2900001d {sealed}")).tap(|bytes| bytes[27] ^= 1),
         ),
     ] {
-        assert!(Message::parse(&datagram).is_err(), "{what}");
+        assert!(Message::parse(&datagram).is_err(), "{label}");
     }
     let fragment = message("35", &format!("29000021 00020002 {sealed}"));
     assert!(Message::parse(&fragment).is_ok());
     // A higher minor version must be accepted (RFC 7296 §2.5).
-    let newer = message("2e", &format!("2900001d {sealed}")).tap(|octets| octets[17] = 0x21);
+    let newer = message("2e", &format!("2900001d {sealed}")).tap(|bytes| bytes[17] = 0x21);
     assert!(Message::parse(&newer).is_ok());
 }
 
@@ -233,7 +233,7 @@ trait Tap: Sized {
 impl Tap for Vec<u8> {}
 
 #[test]
-fn the_signature_is_found_wherever_auth_stands_and_only_once() {
+fn signature_range_finds_single_auth_at_any_position() {
     let auth = Payload::Authentication(Authentication::Signature {
         algorithm_identifier: vec![0x30, 5, 6, 3, 0x2b, 0x65, 0x70],
         signature: vec![0xaa; 64],
@@ -243,25 +243,25 @@ fn the_signature_is_found_wherever_auth_stands_and_only_once() {
         vec![auth.clone(), delete.clone()],
         vec![delete.clone(), auth.clone()],
     ] {
-        let chain = Chain::write(&payloads).expect("fits");
+        let chain = PayloadChain::write(&payloads).expect("fits");
         let range = chain
             .signature_range()
             .expect("well-formed")
             .expect("an AUTH payload");
-        assert_eq!(chain.octets[range.clone()], [0xaa; 64]);
-        assert_eq!(chain.octets[range.start - 1], 0x70);
+        assert_eq!(chain.bytes[range.clone()], [0xaa; 64]);
+        assert_eq!(chain.bytes[range.start - 1], 0x70);
     }
-    let twice = Chain::write(&[auth.clone(), delete.clone(), auth]).expect("fits");
+    let twice = PayloadChain::write(&[auth.clone(), delete.clone(), auth]).expect("fits");
     assert!(matches!(
         twice.signature_range(),
         Err(ParseError::Duplicate { .. })
     ));
-    let none = Chain::write(&[delete]).expect("fits");
+    let none = PayloadChain::write(&[delete]).expect("fits");
     assert_eq!(none.signature_range(), Ok(None));
 }
 
 #[test]
-fn errors_say_where() {
+fn errors_include_field_and_offset() {
     let error = parse(PayloadType::NONCE, &"00".repeat(15)).expect_err("short");
     assert_eq!(
         error.to_string(),

@@ -2,30 +2,30 @@
 
 use gikev2::wire::*;
 
-use super::malformed::{field, octets, parse};
+use super::malformed::{decode_hex, error_field, parse};
 
 const SELECTORS: &str = "07000010 0000ffff 00000000 ffffffff 07000010 0000ffff ef010203 ef010203";
 const CIPHER: &str = "0300000c 01000014 800e0100";
-const NUMBERS: &str = "00000008 05000002";
+const SN_TRANSFORM: &str = "00000008 05000002";
 
 /// Parses a GSA payload with one ESP policy, in which the hex strings `parts` follow the SPI.
-fn esp_policy(parts: &[&str]) -> Result<Vec<Payload>, ParseError> {
+fn parse_esp_policy(parts: &[&str]) -> Result<Vec<Payload>, ParseError> {
     let parts = parts.concat();
-    let length = octets(&parts).len() + 8;
+    let length = decode_hex(&parts).len() + 8;
     let content = format!("0304{length:04x} c0ffee01 {parts}");
     parse(PayloadType::GROUP_SECURITY_ASSOCIATION, &content)
 }
 
 #[test]
-fn a_policy_ends_its_transforms_itself_and_stays_inside() {
-    assert!(esp_policy(&[SELECTORS, CIPHER, NUMBERS]).is_ok());
+fn policy_transforms_must_be_terminated_and_in_bounds() {
+    assert!(parse_esp_policy(&[SELECTORS, CIPHER, SN_TRANSFORM]).is_ok());
     // No transform is marked as last, so the following attribute is parsed as a transform.
-    let endless = ["03000008 05000002", "00010004 00000e10"];
-    for (what, parts) in [
+    let unterminated = ["03000008 05000002", "00010004 00000e10"];
+    for (expected_field, parts) in [
         ("transform last substructure", vec![SELECTORS, CIPHER]),
         (
             "transform type",
-            vec![SELECTORS, CIPHER, endless[0], endless[1]],
+            vec![SELECTORS, CIPHER, unterminated[0], unterminated[1]],
         ),
         ("transform last substructure", vec![SELECTORS]),
         ("transform ID", vec![SELECTORS, "00000007 05000002"]),
@@ -46,13 +46,17 @@ fn a_policy_ends_its_transforms_itself_and_stays_inside() {
             vec!["07000010 00020001 00000001 00000002"],
         ),
     ] {
-        assert_eq!(field(esp_policy(&parts)), what, "{parts:?}");
+        assert_eq!(
+            error_field(parse_esp_policy(&parts)),
+            expected_field,
+            "{parts:?}"
+        );
     }
 }
 
 #[test]
-fn attributes_have_their_registered_form_and_length() {
-    for (what, attribute) in [
+fn validates_attribute_format_and_length() {
+    for (expected_field, attribute) in [
         ("GSA_KEY_LIFETIME", "80010e10"),
         ("GSA_KEY_LIFETIME", "00010003 000e10"),
         ("GSA_KEY_LIFETIME", "00010005 0000000e10"),
@@ -63,10 +67,15 @@ fn attributes_have_their_registered_form_and_length() {
         ("attribute value", "00010004 00000e"),
         ("attribute length", "000100"),
     ] {
-        let found = field(esp_policy(&[SELECTORS, CIPHER, NUMBERS, attribute]));
-        assert_eq!(found, what, "{attribute}");
+        let found = error_field(parse_esp_policy(&[
+            SELECTORS,
+            CIPHER,
+            SN_TRANSFORM,
+            attribute,
+        ]));
+        assert_eq!(found, expected_field, "{attribute}");
     }
-    let unknown = esp_policy(&[SELECTORS, CIPHER, NUMBERS, "00040001 07 80051234"]);
+    let unknown = parse_esp_policy(&[SELECTORS, CIPHER, SN_TRANSFORM, "00040001 07 80051234"]);
     let Ok([Payload::GroupSecurityAssociation(gsa)]) = unknown.as_deref() else {
         panic!("unknown attributes are skipped: {unknown:?}")
     };
@@ -79,12 +88,12 @@ fn attributes_have_their_registered_form_and_length() {
 }
 
 #[test]
-fn policies_and_bags_have_known_protocols_and_their_spi_size() {
+fn validates_protocol_and_spi_size_of_policies_and_bags() {
     let (gsa, kd) = (
         PayloadType::GROUP_SECURITY_ASSOCIATION,
         PayloadType::KEY_DOWNLOAD,
     );
-    for (what, payload_type, content) in [
+    for (expected_field, payload_type, content) in [
         ("protocol of a policy or key bag", gsa, "04040008 c0ffee01"),
         ("protocol of a policy or key bag", kd, "01040008 c0ffee01"),
         ("SPI size of a policy or key bag", gsa, "03100008 c0ffee01"),
@@ -100,14 +109,18 @@ fn policies_and_bags_have_known_protocols_and_their_spi_size() {
         ("SA_KEY", kd, "03040008 c0ffee01"),
         ("Key ID", kd, "0304000c c0ffee01 00010000"),
     ] {
-        assert_eq!(field(parse(payload_type, content)), what, "{content}");
+        assert_eq!(
+            error_field(parse(payload_type, content)),
+            expected_field,
+            "{content}"
+        );
     }
 }
 
 /// Parses a KD payload with a single attribute, in an ESP Group Key Bag if `group` is set and in a
 /// Member Key Bag otherwise.
-fn bag(group: bool, attribute: &str) -> Result<Vec<Payload>, ParseError> {
-    let length = octets(attribute).len() + if group { 8 } else { 4 };
+fn parse_bag(group: bool, attribute: &str) -> Result<Vec<Payload>, ParseError> {
+    let length = decode_hex(attribute).len() + if group { 8 } else { 4 };
     let start = if group {
         format!("0304{length:04x} c0ffee01")
     } else {
@@ -117,52 +130,62 @@ fn bag(group: bool, attribute: &str) -> Result<Vec<Payload>, ParseError> {
 }
 
 #[test]
-fn wrapped_keys_have_sane_lengths_and_the_right_key_ids() {
+fn validates_wrapped_key_lengths_and_key_ids() {
     let key = "00".repeat(16);
-    let sa_key = |key_id: &str, octets: usize| {
-        let length = octets + 8;
-        format!("0001{length:04x} {key_id} 00000000 {}", "00".repeat(octets))
+    let sa_key = |key_id: &str, bytes: usize| {
+        let length = bytes + 8;
+        format!("0001{length:04x} {key_id} 00000000 {}", "00".repeat(bytes))
     };
-    assert!(bag(true, &sa_key("00000000", 48)).is_ok());
+    assert!(parse_bag(true, &sa_key("00000000", 48)).is_ok());
     assert_eq!(
-        field(bag(true, &sa_key("00000001", 48))),
+        error_field(parse_bag(true, &sa_key("00000001", 48))),
         "Key ID of an SA_KEY"
     );
-    for octets in [0, 8, 15, 20, 272] {
+    for bytes in [0, 8, 15, 20, 272] {
         assert_eq!(
-            field(bag(true, &sa_key("00000000", octets))),
+            error_field(parse_bag(true, &sa_key("00000000", bytes))),
             "encrypted key"
         );
     }
     let two = [sa_key("00000000", 48), sa_key("00000000", 48)].concat();
-    assert_eq!(field(bag(true, &two)), "SA_KEY of a data SA");
+    assert_eq!(error_field(parse_bag(true, &two)), "SA_KEY of a data SA");
     assert_eq!(
-        field(bag(false, &format!("00010018 00000000 00000001 {key}"))),
+        error_field(parse_bag(
+            false,
+            &format!("00010018 00000000 00000001 {key}")
+        )),
         "Key ID of a WRAP_KEY"
     );
-    assert!(bag(false, &format!("00010018 00000007 00000001 {key}")).is_ok());
-    assert_eq!(field(bag(false, "00020001 30 00020001 30")), "AUTH_KEY");
+    assert!(parse_bag(false, &format!("00010018 00000007 00000001 {key}")).is_ok());
     assert_eq!(
-        field(bag(false, &format!("00020801 {}", "30".repeat(2049)))),
+        error_field(parse_bag(false, "00020001 30 00020001 30")),
+        "AUTH_KEY"
+    );
+    assert_eq!(
+        error_field(parse_bag(false, &format!("00020801 {}", "30".repeat(2049)))),
         "AUTH_KEY"
     );
     for wrong in ["00030000", "00030005 0000000005", "80030005"] {
-        assert_eq!(field(bag(false, wrong)), "GM_SENDER_ID", "{wrong}");
+        assert_eq!(
+            error_field(parse_bag(false, wrong)),
+            "GM_SENDER_ID",
+            "{wrong}"
+        );
     }
 }
 
 /// RFC 9838 §4.5.3.3 does not specify the length of a Sender-ID attribute.
 #[test]
-fn sender_ids_of_one_to_four_octets_are_read() {
+fn parses_sender_ids_of_one_to_four_bytes() {
     for (attribute, expected) in [
         ("00030001 05", 5),
         ("00030002 0105", 0x105),
         ("00030003 010005", 0x1_0005),
         ("00030004 ffffffff", u32::MAX),
     ] {
-        let read = bag(false, attribute);
-        let Ok([Payload::KeyDownload(download)]) = read.as_deref() else {
-            panic!("{attribute}: {read:?}")
+        let parsed = parse_bag(false, attribute);
+        let Ok([Payload::KeyDownload(download)]) = parsed.as_deref() else {
+            panic!("{attribute}: {parsed:?}")
         };
         assert_eq!(
             download.member().map(|bag| bag.sender_ids.clone()),

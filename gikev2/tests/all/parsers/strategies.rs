@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-fn octets(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
+fn bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>(), length)
 }
 
@@ -54,7 +54,7 @@ fn unknown_attribute() -> impl Strategy<Value = Attribute> {
                 value,
             }
         }),
-        (attribute_type, octets(0..40)).prop_map(|(attribute_type, value)| Attribute::Long {
+        (attribute_type, bytes(0..40)).prop_map(|(attribute_type, value)| Attribute::Long {
             attribute_type,
             value,
         }),
@@ -71,7 +71,7 @@ fn transform() -> impl Strategy<Value = Transform> {
     );
     prop_oneof![
         Just(Transform::encryption(EncryptionId::AES_GCM_16, Some(256))),
-        octets(0..80).prop_map(|der| Transform::digital_signature(&der)),
+        bytes(0..80).prop_map(|der| Transform::digital_signature(&der)),
         transform,
     ]
 }
@@ -80,7 +80,7 @@ fn security_association() -> impl Strategy<Value = SecurityAssociation> {
     let proposal = (
         any::<u8>(),
         any::<u8>(),
-        octets(0..20),
+        bytes(0..20),
         vec(transform(), 0..6),
     )
         .prop_map(|(number, protocol, spi, transforms)| Proposal {
@@ -99,8 +99,8 @@ fn identification() -> impl Strategy<Value = Identification> {
             .prop_map(|address| Identification::address(IpAddr::from(Ipv4Addr::from(address)))),
         any::<u128>()
             .prop_map(|address| Identification::address(IpAddr::from(Ipv6Addr::from(address)))),
-        octets(0..100).prop_map(|data| Identification::new(IdType::FQDN, &data)),
-        octets(0..300).prop_map(|der| Identification::distinguished_name(&der)),
+        bytes(0..100).prop_map(|data| Identification::new(IdType::FQDN, &data)),
+        bytes(0..300).prop_map(|der| Identification::distinguished_name(&der)),
     ]
 }
 
@@ -119,7 +119,7 @@ fn delete() -> impl Strategy<Value = Delete> {
 }
 
 fn notify() -> impl Strategy<Value = Notify> {
-    (any::<u8>(), any::<u16>(), octets(0..20), octets(0..70)).prop_map(
+    (any::<u8>(), any::<u16>(), bytes(0..20), bytes(0..70)).prop_map(
         |(protocol, notify_type, spi, data)| Notify {
             protocol: ProtocolId(protocol),
             spi,
@@ -131,14 +131,14 @@ fn notify() -> impl Strategy<Value = Notify> {
 
 fn authentication() -> impl Strategy<Value = Authentication> {
     prop_oneof![
-        octets(0..70).prop_map(Authentication::SharedKey),
-        (octets(0..256), octets(0..400)).prop_map(|(algorithm_identifier, signature)| {
+        bytes(0..70).prop_map(Authentication::SharedKey),
+        (bytes(0..256), bytes(0..400)).prop_map(|(algorithm_identifier, signature)| {
             Authentication::Signature {
                 algorithm_identifier,
                 signature,
             }
         }),
-        octets(0..70).prop_map(|data| Authentication::Other {
+        bytes(0..70).prop_map(|data| Authentication::Other {
             method: AuthenticationMethod::NULL,
             data,
         }),
@@ -322,7 +322,7 @@ fn key_download() -> impl Strategy<Value = KeyDownload> {
         });
     let member = (
         vec(wrapped_key(1..=u32::MAX), 0..8),
-        option::of(octets(0..600)),
+        option::of(bytes(0..600)),
         vec(any::<u32>(), 0..4),
         vec(unknown_attribute(), 0..2),
     )
@@ -346,7 +346,7 @@ pub(crate) fn payload() -> impl Strategy<Value = Payload> {
     let selectors = || vec(traffic_selector(), 0..5);
     prop_oneof![
         security_association().prop_map(Payload::SecurityAssociation),
-        (any::<u16>(), octets(1..200)).prop_map(|(method, data)| Payload::KeyExchange(
+        (any::<u16>(), bytes(1..200)).prop_map(|(method, data)| Payload::KeyExchange(
             KeyExchange {
                 method: KeyExchangeMethod(method),
                 data,
@@ -355,18 +355,16 @@ pub(crate) fn payload() -> impl Strategy<Value = Payload> {
         identification().prop_map(Payload::IdentificationInitiator),
         identification().prop_map(Payload::IdentificationResponder),
         identification().prop_map(Payload::GroupIdentification),
-        octets(0..300).prop_map(|der| Payload::Certificate(Certificate::x509(&der))),
-        octets(0..60).prop_map(
-            |authorities| Payload::CertificateRequest(CertificateRequest {
-                encoding: CertificateEncoding::X509_SIGNATURE,
-                authorities,
-            })
-        ),
+        bytes(0..300).prop_map(|der| Payload::Certificate(Certificate::x509(&der))),
+        bytes(0..60).prop_map(|ca_hashes| Payload::CertificateRequest(CertificateRequest {
+            encoding: CertificateEncoding::X509_SIGNATURE,
+            ca_hashes,
+        })),
         authentication().prop_map(Payload::Authentication),
-        octets(16..257).prop_map(|nonce| Payload::Nonce(Nonce(nonce))),
+        bytes(16..257).prop_map(|nonce| Payload::Nonce(Nonce(nonce))),
         notify().prop_map(Payload::Notify),
         delete().prop_map(Payload::Delete),
-        octets(0..40).prop_map(|data| Payload::VendorId(VendorId(data))),
+        bytes(0..40).prop_map(|data| Payload::VendorId(VendorId(data))),
         selectors().prop_map(Payload::TrafficSelectorsInitiator),
         selectors().prop_map(Payload::TrafficSelectorsResponder),
         group_security_association().prop_map(Payload::GroupSecurityAssociation),

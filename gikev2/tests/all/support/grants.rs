@@ -19,18 +19,18 @@ pub(crate) const SENDER_ID: u32 = 5;
 pub(crate) const ED25519: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
 /// Returns a secret of `length` consecutive byte values, starting at `first`.
-pub(crate) fn counting(first: u8, length: u8) -> Secret {
+pub(crate) fn sequential_key(first: u8, length: u8) -> Secret {
     Secret::new((0..length).map(|step| first.wrapping_add(step)).collect())
 }
 
 /// Returns the keying material of the first Rekey SA: GSK_e with its salt, followed by GSK_w.
 pub(crate) fn rekey_material() -> Secret {
-    counting(0x00, 68)
+    sequential_key(0x00, 68)
 }
 
 /// Returns the keying material of the first data SA.
 pub(crate) fn data_material() -> Secret {
-    counting(0x80, 36)
+    sequential_key(0x80, 36)
 }
 
 fn udp_848(address: [u8; 4]) -> TrafficSelector {
@@ -65,8 +65,8 @@ pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPo
 pub(crate) fn data_policy(spi: Spi) -> DataSaPolicy {
     let mut policy = DataSaPolicy::esp(
         spi,
-        TrafficSelector::addresses(AddressRange::ANY_V4),
-        TrafficSelector::addresses(AddressRange::ANY_V4),
+        TrafficSelector::from_addresses(AddressRange::ANY_V4),
+        TrafficSelector::from_addresses(AddressRange::ANY_V4),
         vec![
             Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
             Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
@@ -87,7 +87,7 @@ pub(crate) fn group_wide(registration: bool) -> GroupWidePolicy {
 
 /// Returns a grant with a Rekey SA, one ESP SA and a Sender-ID. Rekeys are verified with
 /// `algorithm` and `auth_key`.
-pub(crate) fn signed_by(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
+pub(crate) fn with_auth_key(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
     Grant {
         gsa: GroupSecurityAssociation {
             policies: vec![
@@ -111,8 +111,8 @@ pub(crate) fn signed_by(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
 }
 
 /// Returns the grant from [`with_auth_key`] for the Ed25519 key of RFC 8032 test 1.
-pub(crate) fn plain() -> Grant {
-    signed_by(ED25519, ed25519_public_key())
+pub(crate) fn default_grant() -> Grant {
+    with_auth_key(ED25519, ed25519_public_key())
 }
 
 /// Returns the SubjectPublicKeyInfo of the public key from RFC 8032 §7.1 test 1.

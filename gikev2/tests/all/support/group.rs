@@ -7,7 +7,7 @@ use gikev2::Secret;
 use gikev2::crypto::aead::AeadAlgorithm;
 use gikev2::crypto::signature::{PrivateKey, Signer};
 use gikev2::keys::group::RekeySaKeys;
-use gikev2::rekey::receiver::{Accepted, Received, Receiver};
+use gikev2::rekey::receiver::{AcceptedRekey, Receiver, RekeyOutcome};
 use gikev2::rekey::sender::{self, KeyUpdate, RekeyMessage};
 use gikev2::wire::{
     AddressRange, Delete, EncryptionId, GroupSecurityAssociation, ProtocolId, RekeySpi, SaPolicy,
@@ -17,7 +17,7 @@ use gikev2::wire::{
 use super::{Decision, Pair, grants, member_config, server_config};
 
 /// A fragment size larger than any test message, which disables fragmentation.
-pub(crate) const WHOLE: usize = 65_000;
+pub(crate) const NO_FRAGMENTATION: usize = 65_000;
 
 /// Returns the Ed25519 private key from RFC 8032 §7.1 test 1.
 pub(crate) fn ed25519_private_key() -> PrivateKey {
@@ -31,20 +31,20 @@ pub(crate) fn rekey_sa_keys(material: &Secret) -> RekeySaKeys {
 }
 
 /// Registers a member that expects rekeys signed by `signer`, starting at Message ID `first`.
-pub(crate) fn member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
+pub(crate) fn registered_member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
     let (algorithm, auth_key) = (
         signer.algorithm().algorithm_identifier(),
         signer.public_key_spki().to_vec(),
     );
     pair.decide = Box::new(move |_| {
-        let mut grant = grants::signed_by(algorithm, auth_key.clone());
+        let mut grant = grants::with_auth_key(algorithm, auth_key.clone());
         if let Some(SaPolicy::Rekey(policy)) = grant.gsa.policies.first_mut() {
             policy.initial_message_id = Some(first);
         }
         Decision::accept(grant)
     });
-    let mut registration = pair.registered();
+    let mut registration = pair.expect_registration();
     let receiver = Receiver::from_registration(pair.now, &mut registration)
         .unwrap_or_else(|error| panic!("{error}"))
         .expect("a group with a Rekey SA");
@@ -68,7 +68,7 @@ pub(crate) fn delete_data(spi: Spi) -> Delete {
 
 /// Builds the rekey of the reference test vector, which replaces the registered ESP SA with a new
 /// one.
-pub(crate) fn worked_example(
+pub(crate) fn example_rekey(
     message_id: u32,
     signer: &dyn Signer,
     fragment_size: usize,
@@ -77,7 +77,7 @@ pub(crate) fn worked_example(
     if let Some(SaPolicy::Data(policy)) = gsa.policies.first_mut() {
         policy.destination.addresses = AddressRange::single(IpAddr::from([239, 1, 2, 3]));
     }
-    let key = grants::counting(0xc0, 36);
+    let key = grants::sequential_key(0xc0, 36);
     let message = RekeyMessage {
         spi: grants::REKEY_SPI,
         message_id,
@@ -99,7 +99,7 @@ pub(crate) fn worked_example(
 }
 
 /// Builds an unfragmented rekey with the given content on the first Rekey SA.
-pub(crate) fn build(
+pub(crate) fn build_rekey(
     message_id: u32,
     gsa: Option<&GroupSecurityAssociation>,
     keys: KeyUpdate<'_>,
@@ -126,20 +126,20 @@ pub(crate) fn build(
 }
 
 /// Passes `datagrams` to the receiver and asserts that the last one completes an accepted rekey.
-pub(crate) fn accepted(
+pub(crate) fn expect_accepted(
     receiver: &mut Receiver,
     now: Instant,
     datagrams: &[Vec<u8>],
-) -> Box<Accepted> {
+) -> Box<AcceptedRekey> {
     let (last, others) = datagrams.split_last().expect("a datagram");
     for datagram in others {
         match receiver.handle(now, datagram) {
-            Ok(Received::Incomplete) => {}
+            Ok(RekeyOutcome::Incomplete) => {}
             other => panic!("{other:?}"),
         }
     }
     match receiver.handle(now, last) {
-        Ok(Received::Accepted(accepted)) => accepted,
+        Ok(RekeyOutcome::Accepted(accepted)) => accepted,
         other => panic!("{other:?}"),
     }
 }
@@ -147,14 +147,14 @@ pub(crate) fn accepted(
 pub(crate) const SECOND_REKEY_SPI: RekeySpi = RekeySpi(*b"rekeysa3rekeysa4");
 
 /// Builds a rekey with twelve new SAs, split into fragments of at most 600 bytes.
-pub(crate) fn long_rekey(message_id: u32) -> Vec<Vec<u8>> {
+pub(crate) fn fragmented_rekey(message_id: u32) -> Vec<Vec<u8>> {
     let spis: Vec<Spi> = (0..12).map(|index| Spi(0xc0ff_0000 + index)).collect();
     let policies = spis.iter().map(|spi| grants::data_policy(*spi));
     let gsa = GroupSecurityAssociation {
         policies: policies.map(SaPolicy::Data).collect(),
         group_wide: Some(grants::group_wide(false)),
     };
-    let key = grants::counting(3, 36);
+    let key = grants::sequential_key(3, 36);
     let message = RekeyMessage {
         spi: grants::REKEY_SPI,
         message_id,

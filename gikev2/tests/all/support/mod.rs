@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
-use gikev2::initiator::{self, Initiator, Purpose, RegistrationParameters};
-use gikev2::responder::{self, Grant, Refusal, RegistrationHandle, RegistrationRequest, Responder};
+use gikev2::initiator::{self, IkeSaPurpose, Initiator, RegistrationParameters};
+use gikev2::responder::{
+    self, Grant, RegistrationHandle, RegistrationRejection, RegistrationRequest, Responder,
+};
 use gikev2::wire::{IdType, Identification};
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
@@ -32,7 +34,7 @@ pub(crate) struct Link {
     /// Maximum random delay added to the 5 ms base latency.
     pub(crate) jitter: Duration,
     /// Maximum UDP payload size. Larger datagrams are dropped.
-    pub(crate) longest: usize,
+    pub(crate) max_payload: usize,
     /// Optional NAT in front of the member. Maps the member's socket address to the one that the
     /// key server sees.
     pub(crate) nat: Option<fn(SocketAddr) -> SocketAddr>,
@@ -44,19 +46,19 @@ impl Default for Link {
             loss_percent: 0,
             duplicate_percent: 0,
             jitter: Duration::ZERO,
-            longest: 65_000,
+            max_payload: 65_000,
             nat: None,
         }
     }
 }
 
 /// Key store with a pre-shared key for exactly one identity.
-pub(crate) struct OnePreSharedKey {
+pub(crate) struct SinglePsk {
     pub(crate) identity: Identification,
     pub(crate) key: Secret,
 }
 
-impl PreSharedKeys for OnePreSharedKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
         (identity == &self.identity).then_some(&self.key)
     }
@@ -83,7 +85,7 @@ pub(crate) fn registration_parameters() -> RegistrationParameters {
         group: Identification::group(GROUP),
         capabilities: Vec::new(),
         sender_ids: Some(1),
-        acknowledges: true,
+        supports_rekey_acks: true,
         used_traffic_keys: Vec::new(),
     }
 }
@@ -94,14 +96,14 @@ pub(crate) fn member_config() -> initiator::Config {
         member_identity(),
         Credentials::PreSharedKey(shared_key()),
         any_key_server(),
-        Purpose::Registration(registration_parameters()),
+        IkeSaPurpose::Registration(registration_parameters()),
     )
 }
 
 /// Returns the configuration of a key server that has the test member's pre-shared key.
 pub(crate) fn server_config() -> responder::Config {
     let mut config = responder::Config::new(server_identity());
-    config.pre_shared_keys = Some(Box::new(OnePreSharedKey {
+    config.pre_shared_keys = Some(Box::new(SinglePsk {
         identity: member_identity(),
         key: shared_key(),
     }));
@@ -119,7 +121,7 @@ pub(crate) fn server_address() -> SocketAddr {
 /// The test key server's decision on a registration request.
 pub(crate) enum Decision {
     Accept(Box<Grant>),
-    Refuse(Refusal),
+    Reject(RegistrationRejection),
     /// Leaves the request pending, so that the test can respond later.
     Wait,
 }
@@ -132,14 +134,14 @@ impl Decision {
 
 /// A datagram as it appeared on the wire.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sighting {
+pub(crate) struct CapturedPacket {
     pub(crate) to_server: bool,
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
     pub(crate) payload: Vec<u8>,
 }
 
-struct Flight {
+struct InFlightPacket {
     to_server: bool,
     source: SocketAddr,
     destination: SocketAddr,
@@ -159,8 +161,8 @@ pub(crate) struct Pair {
     pub(crate) open_registrations: Vec<(RegistrationHandle, Box<RegistrationRequest>)>,
     pub(crate) decide: Box<dyn FnMut(&RegistrationRequest) -> Decision>,
     /// Every datagram as sent, before fault injection.
-    pub(crate) wire: Vec<Sighting>,
-    in_flight: BTreeMap<(Instant, u64), Flight>,
+    pub(crate) wire: Vec<CapturedPacket>,
+    in_flight: BTreeMap<(Instant, u64), InFlightPacket>,
     serial: u64,
 }
 
@@ -194,7 +196,7 @@ impl Pair {
             member_events: Vec::new(),
             server_events: Vec::new(),
             open_registrations: Vec::new(),
-            decide: Box::new(|_| Decision::accept(grants::plain())),
+            decide: Box::new(|_| Decision::accept(grants::default_grant())),
             wire: Vec::new(),
             in_flight: BTreeMap::new(),
             serial: 0,
@@ -202,10 +204,10 @@ impl Pair {
     }
 
     /// Runs the simulation for `duration` of virtual time.
-    pub(crate) fn run_for(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub(crate) fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
         loop {
-            self.collect();
+            self.drain_outputs();
             let flight = self.in_flight.keys().next().map(|(due, _)| *due);
             let server = self.server.poll_timeout().map(|(due, _)| due);
             let member = self.member.poll_timeout().map(|(due, _)| due);
@@ -224,7 +226,7 @@ impl Pair {
             {
                 let flight = entry.remove();
                 self.deliver(flight);
-                self.collect();
+                self.drain_outputs();
             }
             self.server.handle_timeout(self.now, &mut self.entropy);
             self.member.handle_timeout(self.now, &mut self.entropy);
@@ -232,7 +234,7 @@ impl Pair {
     }
 
     /// Runs until the member emits an event, and returns that event.
-    pub(crate) fn outcome(&mut self) -> initiator::Event {
+    pub(crate) fn run_until_event(&mut self) -> initiator::Event {
         for _ in 0..600 {
             self.run_for(Duration::from_millis(100));
             if !self.member_events.is_empty() {
@@ -243,8 +245,8 @@ impl Pair {
     }
 
     /// Runs until the member is registered. Panics on any other outcome.
-    pub(crate) fn registered(&mut self) -> Box<initiator::Registration> {
-        match self.outcome() {
+    pub(crate) fn expect_registration(&mut self) -> Box<initiator::Registration> {
+        match self.run_until_event() {
             initiator::Event::Registered(registration) => registration,
             other => panic!(
                 "not registered: {other:?}, server saw {:?}",
@@ -291,22 +293,22 @@ impl Pair {
     }
 
     /// Drains the events of both peers and queues their outgoing datagrams on the link.
-    pub(crate) fn collect(&mut self) {
+    pub(crate) fn drain_outputs(&mut self) {
         loop {
-            let mut quiet = true;
+            let mut idle = true;
             while let Some(transmit) = self.member.poll_transmit() {
-                quiet = false;
+                idle = false;
                 self.send(true, transmit);
             }
             while let Some(transmit) = self.server.poll_transmit() {
-                quiet = false;
+                idle = false;
                 self.send(false, transmit);
             }
             while let Some(event) = self.member.poll_event() {
                 self.member_events.push(event);
             }
             while let Some(event) = self.server.poll_event() {
-                quiet = false;
+                idle = false;
                 if let responder::Event::Registration { handle, request } = event {
                     match (self.decide)(&request) {
                         Decision::Accept(grant) => {
@@ -314,9 +316,9 @@ impl Pair {
                                 .accept(self.now, handle, *grant, &mut self.entropy)
                                 .expect("an open request");
                         }
-                        Decision::Refuse(refusal) => {
+                        Decision::Reject(rejection) => {
                             self.server
-                                .refuse(self.now, handle, refusal, &mut self.entropy)
+                                .reject(self.now, handle, rejection, &mut self.entropy)
                                 .expect("an open request");
                         }
                         Decision::Wait => {}
@@ -326,7 +328,7 @@ impl Pair {
                     self.server_events.push(event);
                 }
             }
-            if quiet {
+            if idle {
                 return;
             }
         }
@@ -338,16 +340,18 @@ impl Pair {
             remote,
             payload,
         } = transmit;
-        self.wire.push(Sighting {
+        self.wire.push(CapturedPacket {
             to_server,
             local,
             remote,
             payload: payload.clone(),
         });
-        if payload.len() > self.link.longest || self.entropy.below(100) < self.link.loss_percent {
+        if payload.len() > self.link.max_payload
+            || self.entropy.random_below(100) < self.link.loss_percent
+        {
             return;
         }
-        let copies = if self.entropy.below(100) < self.link.duplicate_percent {
+        let copies = if self.entropy.random_below(100) < self.link.duplicate_percent {
             2
         } else {
             1
@@ -364,36 +368,36 @@ impl Pair {
                     .expect("a mapping");
             }
         }
-        let arrives = if to_server {
+        let peer_ip = if to_server {
             server_address().ip()
         } else {
             member_address().ip()
         };
-        if destination.ip() != arrives {
+        if destination.ip() != peer_ip {
             return;
         }
         for _ in 0..copies {
             let jitter = self.link.jitter.as_micros() as u64;
-            let delay = Duration::from_micros(5_000 + self.entropy.below(jitter + 1));
+            let delay = Duration::from_micros(5_000 + self.entropy.random_below(jitter + 1));
             self.serial += 1;
-            let flight = Flight {
+            let packet = InFlightPacket {
                 to_server,
                 source,
                 destination,
                 payload: payload.clone(),
             };
             self.in_flight
-                .insert((self.now + delay, self.serial), flight);
+                .insert((self.now + delay, self.serial), packet);
         }
     }
 
-    fn deliver(&mut self, flight: Flight) {
-        let Flight {
+    fn deliver(&mut self, packet: InFlightPacket) {
+        let InFlightPacket {
             to_server,
             source,
             destination,
             payload,
-        } = flight;
+        } = packet;
         let (now, unix_time, entropy) = (self.now, self.unix_time, &mut self.entropy);
         if to_server {
             self.server

@@ -13,44 +13,45 @@ use rcgen::{
 
 /// Key algorithm of a test certificate or signer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum KeyType {
     RsaPss,
     EcdsaP256,
     EcdsaP384,
     Ed25519,
 }
 
-fn key_pair(kind: Kind) -> KeyPair {
-    match kind {
-        Kind::RsaPss => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
-        Kind::EcdsaP256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
-        Kind::EcdsaP384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
-        Kind::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
+fn key_pair(key_type: KeyType) -> KeyPair {
+    match key_type {
+        KeyType::RsaPss => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
+        KeyType::EcdsaP256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
+        KeyType::EcdsaP384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
+        KeyType::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
     }
     .expect("a key pair")
 }
 
 /// Generates a private key of the given type.
-pub(crate) fn private_key(kind: Kind) -> PrivateKey {
-    PrivateKey::from_pkcs8(key_pair(kind).serialized_der()).expect("a key we can use")
+pub(crate) fn private_key(key_type: KeyType) -> PrivateKey {
+    PrivateKey::from_pkcs8(key_pair(key_type).serialized_der()).expect("a key we can use")
 }
 
 /// Start and end year of a certificate that is valid during the tests.
-pub(crate) const NOW: (i32, i32) = (2025, 2030);
-pub(crate) const EXPIRED: (i32, i32) = (2020, 2024);
+pub(crate) const VALID_YEARS: (i32, i32) = (2025, 2030);
+pub(crate) const EXPIRED_YEARS: (i32, i32) = (2020, 2024);
 
 /// A certificate authority.
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl TestCa {
     pub(crate) fn new(name: &str) -> Self {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.not_before = date_time_ymd(NOW.0, 1, 1);
-        params.not_after = date_time_ymd(NOW.1, 1, 1);
+        params.not_before = date_time_ymd(VALID_YEARS.0, 1, 1);
+        params.not_after = date_time_ymd(VALID_YEARS.1, 1, 1);
         Self(
-            CertifiedIssuer::self_signed(params, key_pair(Kind::EcdsaP256)).expect("a certificate"),
+            CertifiedIssuer::self_signed(params, key_pair(KeyType::EcdsaP256))
+                .expect("a certificate"),
         )
     }
 
@@ -62,11 +63,11 @@ impl Authority {
     pub(crate) fn issue(
         &self,
         name: &str,
-        kind: Kind,
+        key_type: KeyType,
         years: (i32, i32),
         trust_anchors: Arc<TrustAnchors>,
     ) -> CertificateCredentials {
-        let key = key_pair(kind);
+        let key = key_pair(key_type);
         let mut params = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = date_time_ymd(years.0, 1, 1);

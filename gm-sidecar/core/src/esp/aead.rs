@@ -3,7 +3,7 @@
 use crate::esp::KeyMaterial;
 
 /// ICV length in bytes for all supported algorithms.
-pub const ICV: usize = 16;
+pub const ICV_LEN: usize = 16;
 
 /// ICV verification failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -14,7 +14,7 @@ pub struct AuthenticationFailed;
 pub trait PacketAead: Send + Sync {
     /// Encrypts `text` in place and returns its ICV. The caller must never reuse a nonce with the
     /// same key.
-    fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; ICV];
+    fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; ICV_LEN];
 
     /// Decrypts `text_and_icv` in place. The plaintext is everything except the last 16 bytes.
     /// Fails if the ICV does not verify, in which case the buffer contents must not be used.

@@ -1,25 +1,25 @@
 //! The pseudotime header inside ESP: IP-D3P with a private type, pseudotime in milliseconds.
 //!
 //! ```text
-//! next header 1 (4 or 41) | type 129 | length 12 (2 octets) | pseudotime, milliseconds (8 octets)
+//! next header 1 (4 or 41) | type 129 | length 12 (2 bytes) | pseudotime, milliseconds (8 bytes)
 //! ```
 
 use std::time::Duration;
 
 /// Length of the pseudotime header in bytes.
-pub const LENGTH: usize = 12;
+pub const HEADER_LEN: usize = 12;
 /// Private IP-D3P type: group pseudotime in milliseconds.
-const TYPE: u8 = 129;
+const TIMESTAMP_TYPE: u8 = 129;
 
 /// Encodes the pseudotime header.
 #[inline]
-pub fn write(next_header: u8, milliseconds: u64) -> [u8; LENGTH] {
+pub fn write(next_header: u8, milliseconds: u64) -> [u8; HEADER_LEN] {
     let t = milliseconds.to_be_bytes();
     [
         next_header,
-        TYPE,
+        TIMESTAMP_TYPE,
         0,
-        LENGTH as u8,
+        HEADER_LEN as u8,
         t[0],
         t[1],
         t[2],
@@ -34,11 +34,11 @@ pub fn write(next_header: u8, milliseconds: u64) -> [u8; LENGTH] {
 /// Parses a pseudotime header into its Next Header value and timestamp. Returns `None` if the type
 /// or length is wrong.
 #[inline]
-pub fn read(octets: &[u8; LENGTH]) -> Option<(u8, u64)> {
-    let [next_header, TYPE, 0, length, t @ ..] = octets else {
+pub fn read(bytes: &[u8; HEADER_LEN]) -> Option<(u8, u64)> {
+    let [next_header, TIMESTAMP_TYPE, 0, length, t @ ..] = bytes else {
         return None;
     };
-    (usize::from(*length) == LENGTH).then_some((*next_header, u64::from_be_bytes(*t)))
+    (usize::from(*length) == HEADER_LEN).then_some((*next_header, u64::from_be_bytes(*t)))
 }
 
 /// Returns whether the pseudotimes `sent` and `now` differ by at most `window`, in either
@@ -55,7 +55,7 @@ mod tests {
     use crate::ip::Family;
 
     #[test]
-    fn window_edges_are_inside_and_one_more_is_not() {
+    fn window_bounds_are_inclusive() {
         let window = Duration::from_millis(5000);
         let now = 1_000_000;
         assert!(inside_window(now - 5000, now, window));
@@ -66,15 +66,15 @@ mod tests {
     }
 
     #[test]
-    fn header_has_the_layout_of_the_contract() {
-        let octets = write(next_header(Family::V4), 0x0102_0304_0506_0708);
-        assert_eq!(octets, [4, 129, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8]);
-        assert_eq!(read(&octets), Some((4, 0x0102_0304_0506_0708)));
+    fn header_matches_wire_format() {
+        let bytes = write(next_header(Family::V4), 0x0102_0304_0506_0708);
+        assert_eq!(bytes, [4, 129, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(read(&bytes), Some((4, 0x0102_0304_0506_0708)));
         assert_eq!(write(next_header(Family::V6), 0)[0], 41);
         for (at, wrong) in [(1, 1), (2, 1), (3, 16)] {
-            let mut octets = octets;
-            octets[at] = wrong;
-            assert_eq!(read(&octets), None);
+            let mut bytes = bytes;
+            bytes[at] = wrong;
+            assert_eq!(read(&bytes), None);
         }
     }
 }

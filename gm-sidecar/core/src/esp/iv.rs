@@ -30,14 +30,14 @@ impl IvFormat {
         64 - self.sender_id_bits
     }
 
-    pub const fn last_counter(self) -> u64 {
+    pub const fn max_counter(self) -> u64 {
         u64::MAX >> self.sender_id_bits
     }
 
     /// Encodes a Sender-ID and a counter as an IV.
     #[inline]
     pub const fn write(self, sender: SenderId, counter: u64) -> [u8; 8] {
-        ((sender.0 as u64) << self.counter_bits() | counter & self.last_counter()).to_be_bytes()
+        ((sender.0 as u64) << self.counter_bits() | counter & self.max_counter()).to_be_bytes()
     }
 
     /// Splits an IV into Sender-ID and counter.
@@ -46,7 +46,7 @@ impl IvFormat {
         let iv = u64::from_be_bytes(iv);
         (
             SenderId((iv >> self.counter_bits()) as u32),
-            iv & self.last_counter(),
+            iv & self.max_counter(),
         )
     }
 }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn twelve_bit_example_of_the_reference() {
+    fn twelve_bit_iv_matches_reference_example() {
         let format = IvFormat::new(12).expect("12 bits");
         assert_eq!(format.write(SenderId(5), 1), [0x00, 0x50, 0, 0, 0, 0, 0, 1]);
         assert_eq!(
@@ -71,9 +71,9 @@ mod tests {
             let format = IvFormat::new(bits).expect("a width");
             let sender = SenderId((u64::MAX >> (64 - u32::from(bits))) as u32);
             assert!(format.fits(sender));
-            let iv = format.write(sender, format.last_counter());
+            let iv = format.write(sender, format.max_counter());
             assert_eq!(iv, [0xff; 8]);
-            assert_eq!(format.read(iv), (sender, format.last_counter()));
+            assert_eq!(format.read(iv), (sender, format.max_counter()));
             assert!(bits == 32 || !format.fits(SenderId(sender.0 + 1)));
         }
         assert!(IvFormat::new(0).is_none() && IvFormat::new(33).is_none());

@@ -28,11 +28,11 @@ impl Algorithm {
     /// Returns the length in bytes of the keying material: the key followed by the salt
     /// (RFC 4106 §8.1, RFC 7634 §2).
     pub const fn keying_material_length(self) -> usize {
-        self.key_length() + SALT
+        self.key_length() + SALT_LEN
     }
 }
 
-const SALT: usize = 4;
+const SALT_LEN: usize = 4;
 
 /// Error for keying material of the wrong length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -47,7 +47,7 @@ pub struct KeyMaterialError {
 
 /// The ESP sequence numbering scheme of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Numbers {
+pub enum SequenceNumbering {
     /// Each Sender-ID has its own counter in the IV. ESP sequence numbers are ignored
     /// (RFC 9838 §2.6).
     #[default]
@@ -61,8 +61,8 @@ pub enum Numbers {
 /// from `Debug` output.
 pub struct KeyMaterial {
     algorithm: Algorithm,
-    octets: Zeroizing<[u8; 36]>,
-    numbers: Numbers,
+    bytes: Zeroizing<[u8; 36]>,
+    numbering: SequenceNumbering,
 }
 
 impl KeyMaterial {
@@ -77,23 +77,23 @@ impl KeyMaterial {
                 found: material.len(),
             });
         }
-        let mut octets = Zeroizing::new([0; 36]);
-        octets[..expected].copy_from_slice(material);
+        let mut bytes = Zeroizing::new([0; 36]);
+        bytes[..expected].copy_from_slice(material);
         Ok(Self {
             algorithm,
-            octets,
-            numbers: Numbers::default(),
+            bytes,
+            numbering: SequenceNumbering::default(),
         })
     }
 
     /// Sets the sequence numbering scheme.
-    pub fn numbered(self, numbers: Numbers) -> Self {
-        Self { numbers, ..self }
+    pub fn with_numbering(self, numbering: SequenceNumbering) -> Self {
+        Self { numbering, ..self }
     }
 
     /// Returns the sequence numbering scheme.
-    pub fn numbers(&self) -> Numbers {
-        self.numbers
+    pub fn numbering(&self) -> SequenceNumbering {
+        self.numbering
     }
 
     pub fn algorithm(&self) -> Algorithm {
@@ -101,13 +101,13 @@ impl KeyMaterial {
     }
 
     pub fn key(&self) -> &[u8] {
-        &self.octets[..self.algorithm.key_length()]
+        &self.bytes[..self.algorithm.key_length()]
     }
 
     /// Returns the salt, which forms the first 4 bytes of the nonce.
     pub fn salt(&self) -> [u8; 4] {
-        let mut salt = [0; SALT];
-        salt.copy_from_slice(&self.octets[self.algorithm.key_length()..][..SALT]);
+        let mut salt = [0; SALT_LEN];
+        salt.copy_from_slice(&self.bytes[self.algorithm.key_length()..][..SALT_LEN]);
         salt
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_and_salt_are_taken_in_order_and_wrong_lengths_refused() {
+    fn splits_key_and_salt_and_rejects_wrong_length() {
         for algorithm in [
             Algorithm::Aes128Gcm,
             Algorithm::Aes256Gcm,

@@ -1,15 +1,15 @@
 //! Field offsets and size overhead of ESP packets.
 
-use super::{aead::ICV, delay};
+use super::{aead::ICV_LEN, delay};
 use crate::esp::Encapsulation;
 use crate::ip::Family;
 use crate::ip::protocol;
 
 /// Combined length of SPI, sequence number and IV.
-pub const HEADER: usize = 16;
+pub const ESP_HEADER_LEN: usize = 16;
 /// Combined length of the Pad Length and Next Header fields.
-const TRAILER: usize = 2;
-const UDP: usize = 8;
+const ESP_TRAILER_LEN: usize = 2;
+const UDP_HEADER_LEN: usize = 8;
 
 /// The ESP packet layout of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,9 +31,9 @@ impl Layout {
     #[inline]
     pub const fn inner_offset(self) -> usize {
         if self.delay_header {
-            HEADER + delay::LENGTH
+            ESP_HEADER_LEN + delay::HEADER_LEN
         } else {
-            HEADER
+            ESP_HEADER_LEN
         }
     }
 
@@ -42,32 +42,32 @@ impl Layout {
     #[inline]
     pub const fn padding(self, inner: usize) -> usize {
         // The 12-byte pseudotime header does not affect alignment.
-        (4 - (inner + TRAILER) % 4) % 4
+        (4 - (inner + ESP_TRAILER_LEN) % 4) % 4
     }
 
     /// Returns the ESP packet length for an inner packet of `inner` bytes.
     #[inline]
     pub const fn sealed_length(self, inner: usize) -> usize {
-        self.inner_offset() + inner + self.padding(inner) + TRAILER + ICV
+        self.inner_offset() + inner + self.padding(inner) + ESP_TRAILER_LEN + ICV_LEN
     }
 
     /// Returns the maximum inner packet length for an outer packet of at most `outer` bytes.
-    pub const fn largest_inner(
+    pub const fn max_inner_len(
         self,
         outer: usize,
         family: Family,
         encapsulation: Encapsulation,
     ) -> usize {
-        let around = match family {
+        let outer_headers = match family {
             Family::V4 => 20,
             Family::V6 => 40,
         } + match encapsulation {
-            Encapsulation::Udp => UDP,
+            Encapsulation::Udp => UDP_HEADER_LEN,
             Encapsulation::Raw => 0,
         };
-        let text = outer.saturating_sub(around + self.inner_offset() + ICV);
+        let ciphertext_len = outer.saturating_sub(outer_headers + self.inner_offset() + ICV_LEN);
         // The ciphertext is a multiple of 4 bytes and includes the 2-byte trailer.
-        (text / 4 * 4).saturating_sub(TRAILER)
+        (ciphertext_len / 4 * 4).saturating_sub(ESP_TRAILER_LEN)
     }
 }
 
@@ -78,16 +78,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn largest_inner_packet_fits_and_one_octet_more_does_not(
+        fn max_inner_len_is_exact(
             outer in 576usize..9000, delay_header: bool, v6: bool, raw: bool
         ) {
             let layout = Layout { delay_header };
             let family = if v6 { Family::V6 } else { Family::V4 };
             let encapsulation = if raw { Encapsulation::Raw } else { Encapsulation::Udp };
-            let around = if v6 { 40 } else { 20 } + if raw { 0 } else { 8 };
-            let inner = layout.largest_inner(outer, family, encapsulation);
-            prop_assert!(around + layout.sealed_length(inner) <= outer);
-            prop_assert!(around + layout.sealed_length(inner + 1) > outer);
+            let outer_headers = if v6 { 40 } else { 20 } + if raw { 0 } else { 8 };
+            let inner = layout.max_inner_len(outer, family, encapsulation);
+            prop_assert!(outer_headers + layout.sealed_length(inner) <= outer);
+            prop_assert!(outer_headers + layout.sealed_length(inner + 1) > outer);
         }
     }
 }

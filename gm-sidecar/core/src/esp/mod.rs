@@ -13,7 +13,7 @@ pub mod open;
 pub mod seal;
 
 pub use aead::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
-pub use key_material::{Algorithm, KeyMaterial, KeyMaterialError, Numbers};
+pub use key_material::{Algorithm, KeyMaterial, KeyMaterialError, SequenceNumbering};
 pub use layout::Layout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

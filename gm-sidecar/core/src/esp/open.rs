@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use super::aead::{ICV, PacketAead};
+use super::aead::{ICV_LEN, PacketAead};
 use super::delay;
-use super::layout::{HEADER, next_header};
+use super::layout::{ESP_HEADER_LEN, next_header};
 use crate::drop_reason::DropReason;
 use crate::esp::Spi;
 use crate::ip::Family;
@@ -12,39 +12,39 @@ use crate::ip::protocol;
 
 /// The unencrypted header of an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Envelope {
+pub struct EspHeader {
     pub spi: Spi,
     /// Additional authenticated data: SPI and sequence number.
-    pub associated: [u8; 8],
+    pub aad: [u8; 8],
     pub iv: [u8; 8],
 }
 
-impl Envelope {
+impl EspHeader {
     /// Parses the ESP header. Returns `None` if `packet` is too short or its length is not a
     /// multiple of 4.
     #[inline]
     pub fn parse(packet: &[u8]) -> Option<Self> {
-        const SMALLEST: usize = HEADER + 4 + ICV;
-        if packet.len() < SMALLEST || !packet.len().is_multiple_of(4) {
+        const MIN_PACKET_LEN: usize = ESP_HEADER_LEN + 4 + ICV_LEN;
+        if packet.len() < MIN_PACKET_LEN || !packet.len().is_multiple_of(4) {
             return None;
         }
-        let head: &[u8; HEADER] = packet.first_chunk()?;
-        let associated = *head.first_chunk()?;
+        let head: &[u8; ESP_HEADER_LEN] = packet.first_chunk()?;
+        let aad = *head.first_chunk()?;
         Some(Self {
             spi: Spi(u32::from_be_bytes(*head.first_chunk()?)),
-            associated,
+            aad,
             iv: *head.last_chunk()?,
         })
     }
 
     pub fn sequence(&self) -> u32 {
-        let [.., a, b, c, d] = self.associated;
+        let [.., a, b, c, d] = self.aad;
         u32::from_be_bytes([a, b, c, d])
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenedPacket {
     /// Byte range of the inner packet within the ESP packet, including any TFC padding.
     pub inner: Range<usize>,
     /// The packet's pseudotime stamp, if present.
@@ -59,21 +59,23 @@ pub struct Opened {
 pub fn open(
     aead: &dyn PacketAead,
     salt: [u8; 4],
-    envelope: &Envelope,
+    header: &EspHeader,
     family: Family,
     delay_header: bool,
     packet: &mut [u8],
-) -> Result<Opened, DropReason> {
-    let text_and_icv = packet.get_mut(HEADER..).ok_or(DropReason::EspMalformed)?;
+) -> Result<OpenedPacket, DropReason> {
+    let text_and_icv = packet
+        .get_mut(ESP_HEADER_LEN..)
+        .ok_or(DropReason::EspMalformed)?;
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&salt);
-    nonce[4..].copy_from_slice(&envelope.iv);
-    aead.open(&nonce, &envelope.associated, text_and_icv)
+    nonce[4..].copy_from_slice(&header.iv);
+    aead.open(&nonce, &header.aad, text_and_icv)
         .map_err(|_| DropReason::AuthenticationFailed)?;
 
     let text_length = text_and_icv
         .len()
-        .checked_sub(ICV)
+        .checked_sub(ICV_LEN)
         .ok_or(DropReason::EspMalformed)?;
     let text = text_and_icv
         .get(..text_length)
@@ -83,13 +85,13 @@ pub fn open(
         .len()
         .checked_sub(usize::from(padding))
         .ok_or(DropReason::BadPadding)?;
-    let (inner, filler) = padded
+    let (inner, pad_bytes) = padded
         .split_at_checked(inner_length)
         .ok_or(DropReason::BadPadding)?;
-    if filler
+    if pad_bytes
         .iter()
         .zip(1u16..)
-        .any(|(octet, expected)| u16::from(*octet) != expected)
+        .any(|(byte, expected)| u16::from(*byte) != expected)
     {
         return Err(DropReason::BadPadding);
     }
@@ -98,8 +100,8 @@ pub fn open(
     }
     if !delay_header {
         return match next {
-            _ if next == next_header(family) => Ok(Opened {
-                inner: HEADER..HEADER + inner_length,
+            _ if next == next_header(family) => Ok(OpenedPacket {
+                inner: ESP_HEADER_LEN..ESP_HEADER_LEN + inner_length,
                 pseudotime: None,
             }),
             protocol::EXPERIMENT => Err(DropReason::DelayHeader),
@@ -109,15 +111,15 @@ pub fn open(
     if next != protocol::EXPERIMENT {
         return Err(DropReason::DelayHeader);
     }
-    let (after, milliseconds) = inner
+    let (inner_protocol, milliseconds) = inner
         .first_chunk()
         .and_then(delay::read)
         .ok_or(DropReason::DelayHeader)?;
-    if after != next_header(family) {
+    if inner_protocol != next_header(family) {
         return Err(DropReason::UnexpectedNextHeader);
     }
-    Ok(Opened {
-        inner: HEADER + delay::LENGTH..HEADER + inner_length,
+    Ok(OpenedPacket {
+        inner: ESP_HEADER_LEN + delay::HEADER_LEN..ESP_HEADER_LEN + inner_length,
         pseudotime: Some(milliseconds),
     })
 }

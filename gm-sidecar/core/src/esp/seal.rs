@@ -1,9 +1,9 @@
 //! In-place encryption of an ESP packet.
 
-use super::aead::{ICV, PacketAead};
+use super::aead::{ICV_LEN, PacketAead};
 use super::delay;
 use super::iv::IvFormat;
-use super::layout::{HEADER, Layout, next_header};
+use super::layout::{ESP_HEADER_LEN, Layout, next_header};
 use crate::esp::{SenderId, Spi};
 use crate::ip::Family;
 use crate::ip::protocol;
@@ -46,18 +46,18 @@ impl Sealer {
             layout.sealed_length(inner),
             "buffer length must equal the sealed packet length"
         );
-        let (header, rest) = packet.split_at_mut(HEADER);
+        let (header, rest) = packet.split_at_mut(ESP_HEADER_LEN);
         let iv = self.iv.write(self.sender, counter);
-        let mut associated = [0; 8];
-        associated[..4].copy_from_slice(&self.spi.0.to_be_bytes());
-        associated[4..].copy_from_slice(&(counter as u32).to_be_bytes());
-        header[..8].copy_from_slice(&associated);
+        let mut aad = [0; 8];
+        aad[..4].copy_from_slice(&self.spi.0.to_be_bytes());
+        aad[4..].copy_from_slice(&(counter as u32).to_be_bytes());
+        header[..8].copy_from_slice(&aad);
         header[8..].copy_from_slice(&iv);
 
-        let (text, icv) = rest.split_at_mut(rest.len() - ICV);
+        let (text, icv) = rest.split_at_mut(rest.len() - ICV_LEN);
         let mut next = next_header(self.family);
         if let Some(milliseconds) = self.pseudotime {
-            text[..delay::LENGTH]
+            text[..delay::HEADER_LEN]
                 .copy_from_slice(&delay::write(next_header(self.family), milliseconds));
             next = protocol::EXPERIMENT;
         }
@@ -71,6 +71,6 @@ impl Sealer {
         let mut nonce = [0; 12];
         nonce[..4].copy_from_slice(&self.salt);
         nonce[4..].copy_from_slice(&iv);
-        icv.copy_from_slice(&aead.seal(&nonce, &associated, text));
+        icv.copy_from_slice(&aead.seal(&nonce, &aad, text));
     }
 }

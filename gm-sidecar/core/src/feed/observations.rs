@@ -8,7 +8,7 @@ use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
 /// Number of seconds for which an unencrypted packet between members that should encrypt is
 /// reported as a problem.
-const UNENCRYPTED_SECONDS: u32 = 2;
+const UNENCRYPTED_REPORT_SECS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub struct Probes {
 
 #[derive(Debug, Default)]
 struct Peer {
-    has_answered: bool,
+    has_responded: bool,
     /// Number of probes sent since the last response, including the current round's.
     outstanding: u32,
 }
@@ -43,9 +43,9 @@ impl Probes {
         }
     }
 
-    pub fn handle_answer(&mut self, address: IpAddr) {
+    pub fn handle_response(&mut self, address: IpAddr) {
         if let Some(peer) = self.peers.get_mut(&address) {
-            (peer.has_answered, peer.outstanding) = (true, 0);
+            (peer.has_responded, peer.outstanding) = (true, 0);
         }
     }
 
@@ -54,7 +54,7 @@ impl Probes {
         report.probe_rounds = self.rounds;
         for (address, peer) in &self.peers {
             let missed = peer.outstanding.saturating_sub(1);
-            if missed > 0 || !peer.has_answered {
+            if missed > 0 || !peer.has_responded {
                 report
                     .problems
                     .push((*address, Problem::Unanswered(missed)));
@@ -86,7 +86,7 @@ pub fn add_flows(
         }
         (ExposureReason::Outsider, step) => step.is_none(),
         (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
-            if *idle < UNENCRYPTED_SECONDS =>
+            if *idle < UNENCRYPTED_REPORT_SECS =>
         {
             report.problems.push((flow.peer, Problem::Unencrypted));
             true
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_a_problem_until_it_answers_and_when_it_stops() {
+    fn reports_peer_while_probes_are_unanswered() {
         let mut probes = Probes::default();
         for (answers, expected) in [
             (false, Some(0)),
@@ -140,7 +140,7 @@ mod tests {
                 expected.map(|it| (PEER, Problem::Unanswered(it)))
             );
             if answers {
-                probes.handle_answer(PEER);
+                probes.handle_response(PEER);
             }
         }
     }

@@ -25,8 +25,8 @@ pub const HELLO_PORT: u16 = 10_849;
 pub const LEARNED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of hello rounds that a new pod sends before it starts.
-const FIRST_ROUNDS: u8 = 3;
-const FIRST_INTERVAL: Duration = Duration::from_millis(50);
+const INITIAL_HELLO_ROUNDS: u8 = 3;
+const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between hellos after the initial rounds. Short enough to tolerate several lost hellos
 /// within [`LEARNED_TIMEOUT`].
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
@@ -123,7 +123,7 @@ impl Replica {
             }
             Response::Admitted { behind, .. } => {
                 if behind.is_empty() {
-                    self.rounds = FIRST_ROUNDS;
+                    self.rounds = INITIAL_HELLO_ROUNDS;
                 }
                 self.next_round = (!behind.is_empty()).then_some(self.next_round.unwrap_or(now));
                 self.behind = Some(behind);
@@ -181,7 +181,7 @@ impl Replica {
     /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has
     /// been sent hellos.
     pub fn is_admitted(&self) -> bool {
-        self.rounds >= FIRST_ROUNDS
+        self.rounds >= INITIAL_HELLO_ROUNDS
     }
 
     /// Returns whether every member has confirmed that it knows the pod.
@@ -212,7 +212,7 @@ impl Replica {
         let interval = if self.is_admitted() {
             HELLO_INTERVAL
         } else {
-            FIRST_INTERVAL
+            INITIAL_HELLO_INTERVAL
         };
         self.next_round = Some(now + interval);
         let behind = self.behind.iter().flatten().copied();
@@ -233,7 +233,7 @@ mod tests {
 
     const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 1));
 
-    fn list(replica: &mut Replica, members: &[IpAddr], step: Option<MigrationStep>) {
+    fn apply_snapshot(replica: &mut Replica, members: &[IpAddr], step: Option<MigrationStep>) {
         let items = Items {
             members: members.iter().copied().collect(),
             steps: step.map(|it| (OWN, it)).into_iter().collect(),
@@ -245,11 +245,11 @@ mod tests {
     #[test]
     fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
         let mut replica = Replica::new(&[OWN], InboundOnly);
-        list(&mut replica, &[], None);
+        apply_snapshot(&mut replica, &[], None);
         assert_eq!(Replica::steps(&[&replica]), [(OWN, InboundOnly)].into());
         for step in [Some(InboundOptional), None, Some(InboundOnly)] {
-            list(&mut replica, &[OWN], step);
-            list(&mut replica, &[], None);
+            apply_snapshot(&mut replica, &[OWN], step);
+            apply_snapshot(&mut replica, &[], None);
             assert_eq!(Replica::steps(&[&replica]).remove(&OWN), step);
         }
     }
@@ -257,9 +257,9 @@ mod tests {
     #[test]
     fn the_migration_of_one_group_does_not_lower_the_step_in_another() {
         let (mut migrating, mut complete) = (Replica::default(), Replica::default());
-        list(&mut migrating, &[OWN], Some(InboundOnly));
+        apply_snapshot(&mut migrating, &[OWN], Some(InboundOnly));
         assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 1);
-        list(&mut complete, &[OWN], None);
+        apply_snapshot(&mut complete, &[OWN], None);
         assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 0);
     }
 }

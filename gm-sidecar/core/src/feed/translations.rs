@@ -72,7 +72,7 @@ impl Translations {
     ) -> Option<&[SocketAddr]> {
         let find = |at| {
             self.entries.get(&Target {
-                family: Family::of(address.ip()),
+                family: Family::from_address(address.ip()),
                 address: at,
                 protocol: ServiceProtocol::Tcp,
                 port: address.port(),
@@ -92,15 +92,15 @@ impl Translations {
         settings: &Settings,
         has_changed: impl Fn(&str) -> bool,
     ) -> Vec<Change> {
-        let mut wanted = BTreeMap::new();
+        let mut desired = BTreeMap::new();
         for (key, port) in sources.iter().flat_map(|items| &items.ports) {
             for (target, frontend) in targets(port, settings) {
-                wanted.entry(target).or_insert((key, port, frontend));
+                desired.entry(target).or_insert((key, port, frontend));
             }
         }
         let removed = self
             .entries
-            .extract_if(.., |it, _| !wanted.contains_key(it));
+            .extract_if(.., |it, _| !desired.contains_key(it));
         let mut changes: Vec<Change> = removed
             .map(|(target, entry)| Change {
                 target,
@@ -109,17 +109,20 @@ impl Translations {
                 keep_flows: (target.protocol == ServiceProtocol::Udp).then(BTreeSet::new),
             })
             .collect();
-        for (target, (key, port, frontend)) in wanted {
+        for (target, (key, port, frontend)) in desired {
             let old = self.entries.get(&target);
             if old.is_some_and(|old| old.port == *key) && !has_changed(key) {
                 continue;
             }
             let old_slots = old.map_or(&[][..], |old| &old.slots);
-            let (mut eligible, serving) = select(target, port, frontend, settings);
+            let (mut eligible, serving) = select_endpoints(target, port, frontend, settings);
             if frontend.affinity {
-                eligible = self.preferred(&eligible, old_slots).into_iter().collect();
+                eligible = self
+                    .affinity_endpoint(&eligible, old_slots)
+                    .into_iter()
+                    .collect();
             }
-            let slots = assign(old_slots, eligible);
+            let slots = assign_slots(old_slots, eligible);
             let lost_flows = old.is_none_or(|old| !old.serving.is_subset(&serving));
             let keep_flows =
                 (target.protocol == ServiceProtocol::Udp && lost_flows).then(|| serving.clone());
@@ -143,7 +146,7 @@ impl Translations {
 
     /// Returns the session affinity endpoint. Keeps the current endpoint while it is eligible, and
     /// otherwise uses rendezvous hashing.
-    fn preferred(
+    fn affinity_endpoint(
         &self,
         eligible: &BTreeSet<SocketAddr>,
         current: &[SocketAddr],
@@ -168,38 +171,44 @@ fn targets<'a>(
         })
     };
     let mut optional = own().filter(|it| it.optional).filter_map(|it| it.address);
-    let is_left = optional.any(|address| settings.left_to_node.contains(&address));
-    own().filter(move |_| !is_left).flat_map(|frontend| {
-        let has_family =
-            |family: &Family| frontend.address.is_none_or(|it| Family::of(it) == *family);
-        let families = [Family::V4, Family::V6].into_iter().filter(has_family);
-        families.map(move |family| {
-            let target = Target {
-                family,
-                address: frontend.address,
-                protocol: frontend.protocol,
-                port: frontend.port,
+    let is_left_to_node = optional.any(|address| settings.left_to_node.contains(&address));
+    own()
+        .filter(move |_| !is_left_to_node)
+        .flat_map(|frontend| {
+            let has_family = |family: &Family| {
+                frontend
+                    .address
+                    .is_none_or(|it| Family::from_address(it) == *family)
             };
-            (target, frontend)
+            let families = [Family::V4, Family::V6].into_iter().filter(has_family);
+            families.map(move |family| {
+                let target = Target {
+                    family,
+                    address: frontend.address,
+                    protocol: frontend.protocol,
+                    port: frontend.port,
+                };
+                (target, frontend)
+            })
         })
-    })
 }
 
 /// Returns the endpoints for new connections, and those that UDP flows may keep. Terminating
 /// endpoints get new connections only if no endpoint is ready.
-fn select(
+fn select_endpoints(
     target: Target,
     port: &Port,
     frontend: &Frontend,
     settings: &Settings,
 ) -> (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) {
-    let mut near = port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
-    near.retain(|endpoint| Family::of(endpoint.address.ip()) == target.family);
-    let any_ready = near.iter().any(|it| it.state == EndpointState::Ready);
-    let eligible = near
+    let mut candidates =
+        port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
+    candidates.retain(|endpoint| Family::from_address(endpoint.address.ip()) == target.family);
+    let any_ready = candidates.iter().any(|it| it.state == EndpointState::Ready);
+    let eligible = candidates
         .iter()
         .filter(|it| !any_ready || it.state == EndpointState::Ready);
-    let serving = near
+    let serving = candidates
         .iter()
         .filter(|_| target.protocol == ServiceProtocol::Udp);
     (
@@ -209,7 +218,7 @@ fn select(
 }
 
 /// Orders `endpoints` so that as many as possible keep their index from `old`.
-fn assign(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+fn assign_slots(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
     let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
         .map(|index| endpoints.take(old.get(index)?))
         .collect();

@@ -5,8 +5,8 @@
 
 /// Returns the unfolded sum of `bytes` as 16-bit words. An odd trailing byte is padded with zero.
 #[inline]
-pub fn sum(octets: &[u8]) -> u64 {
-    let (blocks, rest) = octets.as_chunks::<64>();
+pub fn sum(bytes: &[u8]) -> u64 {
+    let (blocks, rest) = bytes.as_chunks::<64>();
     // Accumulate the 64-bit words (wrapping) and their upper halves (which cannot overflow)
     // separately. Overflow checks would prevent auto-vectorization.
     let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
@@ -77,9 +77,9 @@ mod tests {
     use proptest::prelude::*;
 
     /// Computes the checksum word by word in network byte order (RFC 1071 §4.1).
-    fn naive(octets: &[u8]) -> u16 {
+    fn naive(bytes: &[u8]) -> u16 {
         let mut sum = 0u32;
-        for pair in octets.chunks(2) {
+        for pair in bytes.chunks(2) {
             sum += u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
             sum = (sum & 0xffff) + (sum >> 16);
         }
@@ -88,26 +88,26 @@ mod tests {
 
     #[test]
     fn example_of_rfc_1071_section_3() {
-        let octets = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
-        assert_eq!(finish(sum(&octets)), [0x22, 0x0d]);
+        let bytes = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
+        assert_eq!(finish(sum(&bytes)), [0x22, 0x0d]);
     }
 
     proptest! {
         #[test]
-        fn equals_the_word_by_word_sum(octets in proptest::collection::vec(any::<u8>(), 0..700)) {
-            prop_assert_eq!(finish(sum(&octets)), naive(&octets).to_be_bytes());
+        fn equals_the_word_by_word_sum(bytes in proptest::collection::vec(any::<u8>(), 0..700)) {
+            prop_assert_eq!(finish(sum(&bytes)), naive(&bytes).to_be_bytes());
         }
 
         #[test]
         fn update_equals_a_fresh_sum(
-            mut octets in proptest::collection::vec(any::<u8>(), 4..80), word in any::<[u8; 2]>()
+            mut bytes in proptest::collection::vec(any::<u8>(), 4..80), word in any::<[u8; 2]>()
         ) {
-            let mut checksum = finish(sum(&octets));
-            let before = [octets[2], octets[3]];
-            octets[2..4].copy_from_slice(&word);
+            let mut checksum = finish(sum(&bytes));
+            let before = [bytes[2], bytes[3]];
+            bytes[2..4].copy_from_slice(&word);
             update(&mut checksum, before, word);
             // 0x0000 and 0xffff are the same number in one's complement.
-            let fresh = finish(sum(&octets));
+            let fresh = finish(sum(&bytes));
             prop_assert!(checksum == fresh || (sum(&checksum).is_multiple_of(0xffff) && sum(&fresh).is_multiple_of(0xffff)));
         }
     }

@@ -21,7 +21,7 @@ pub struct Flow {
     pub family: Family,
 }
 
-pub fn number(address: IpAddr) -> u128 {
+pub fn address_to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
@@ -31,10 +31,10 @@ pub fn number(address: IpAddr) -> u128 {
 impl Flow {
     /// Returns the flow key of a packet.
     #[inline]
-    pub fn of(header: &Header) -> Self {
+    pub fn from_header(header: &Header) -> Self {
         Self {
-            source: number(header.source),
-            destination: number(header.destination),
+            source: address_to_u128(header.source),
+            destination: address_to_u128(header.destination),
             ports: header.ports.unwrap_or_default(),
             has_ports: header.ports.is_some(),
             later_fragment: header.fragment == Fragment::Later,
@@ -46,9 +46,9 @@ impl Flow {
     /// Returns a non-cryptographic hash of the flow, for caches and load distribution.
     #[inline]
     pub fn hash(&self) -> u64 {
-        const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+        const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut state = 0u64;
-        let mut mix = |value: u64| state = (state ^ value).wrapping_mul(ODD).rotate_left(29);
+        let mut mix = |value: u64| state = (state ^ value).wrapping_mul(MULTIPLIER).rotate_left(29);
         mix(self.source as u64);
         mix((self.source >> 64) as u64);
         mix(self.destination as u64);
@@ -58,6 +58,6 @@ impl Flow {
             | u64::from(self.protocol) << 8
             | u64::from(self.has_ports) << 1
             | u64::from(self.later_fragment));
-        (state ^ (state >> 32)).wrapping_mul(ODD)
+        (state ^ (state >> 32)).wrapping_mul(MULTIPLIER)
     }
 }

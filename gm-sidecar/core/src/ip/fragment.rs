@@ -4,12 +4,12 @@
 //! instead makes each fragment a complete ESP packet.
 
 use super::checksum;
-use super::header::{Header, IPV4_HEADER, Malformed};
+use super::header::{Header, IPV4_HEADER_LEN, Malformed};
 
-const MORE: u16 = 0x2000;
-const OFFSET: u16 = 0x1fff;
+const MORE_FRAGMENTS: u16 = 0x2000;
+const OFFSET_MASK: u16 = 0x1fff;
 /// The "copied" flag of an IPv4 option type: the option is repeated in every fragment.
-const COPIED: u8 = 0x80;
+const OPTION_COPIED: u8 = 0x80;
 
 /// An IPv4 packet split into fragments.
 #[derive(Debug)]
@@ -17,8 +17,8 @@ pub struct Fragments<'a> {
     packet: &'a [u8],
     header_length: usize,
     /// Header for non-initial fragments. It contains only the options with the "copied" flag.
-    later: [u8; 60],
-    later_length: usize,
+    later_header: [u8; 60],
+    later_header_length: usize,
     first_payload: usize,
     later_payload: usize,
 }
@@ -26,28 +26,28 @@ pub struct Fragments<'a> {
 impl<'a> Fragments<'a> {
     /// Splits an IPv4 packet into fragments of at most `mtu` bytes. Fails if the packet is
     /// malformed or has DF set, or if `mtu` leaves no space for payload.
-    pub fn new(packet: &'a [u8], header: &Header, largest: usize) -> Result<Self, Malformed> {
+    pub fn new(packet: &'a [u8], header: &Header, mtu: usize) -> Result<Self, Malformed> {
         let length = header.header_length;
-        if header.dont_fragment || !(IPV4_HEADER..=60).contains(&length) {
+        if header.dont_fragment || !(IPV4_HEADER_LEN..=60).contains(&length) {
             return Err(Malformed);
         }
         let packet = packet.get(..header.total_length).ok_or(Malformed)?;
         let mut later = [0; 60];
-        later[..IPV4_HEADER].copy_from_slice(&packet[..IPV4_HEADER]);
-        let options = packet.get(IPV4_HEADER..length).ok_or(Malformed)?;
-        let later_length = IPV4_HEADER + copy_options(options, &mut later[IPV4_HEADER..])?;
+        later[..IPV4_HEADER_LEN].copy_from_slice(&packet[..IPV4_HEADER_LEN]);
+        let options = packet.get(IPV4_HEADER_LEN..length).ok_or(Malformed)?;
+        let later_length = IPV4_HEADER_LEN + copy_options(options, &mut later[IPV4_HEADER_LEN..])?;
         later[0] = 0x40 | (later_length / 4) as u8;
-        let whole_words = |room: usize| room / 8 * 8;
-        let first_payload = whole_words(largest.saturating_sub(length));
-        let later_payload = whole_words(largest.saturating_sub(later_length));
+        let round_down_to_8 = |space: usize| space / 8 * 8;
+        let first_payload = round_down_to_8(mtu.saturating_sub(length));
+        let later_payload = round_down_to_8(mtu.saturating_sub(later_length));
         if first_payload == 0 || later_payload == 0 {
             return Err(Malformed);
         }
         Ok(Self {
             packet,
             header_length: length,
-            later,
-            later_length,
+            later_header: later,
+            later_header_length: later_length,
             first_payload,
             later_payload,
         })
@@ -61,13 +61,13 @@ impl<'a> Fragments<'a> {
             .div_ceil(self.later_payload)
     }
 
-    fn payload(&self, at: usize) -> std::ops::Range<usize> {
+    fn payload(&self, index: usize) -> std::ops::Range<usize> {
         let end = self.packet.len();
-        let start = match at {
+        let start = match index {
             0 => self.header_length,
-            _ => self.header_length + self.first_payload + (at - 1) * self.later_payload,
+            _ => self.header_length + self.first_payload + (index - 1) * self.later_payload,
         };
-        let size = if at == 0 {
+        let size = if index == 0 {
             self.first_payload
         } else {
             self.later_payload
@@ -76,12 +76,12 @@ impl<'a> Fragments<'a> {
     }
 
     /// Returns the length in bytes of fragment `index` (zero-based).
-    pub fn length(&self, at: usize) -> usize {
-        self.payload(at).len()
-            + if at == 0 {
+    pub fn length(&self, index: usize) -> usize {
+        self.payload(index).len()
+            + if index == 0 {
                 self.header_length
             } else {
-                self.later_length
+                self.later_header_length
             }
     }
 
@@ -89,33 +89,34 @@ impl<'a> Fragments<'a> {
     ///
     /// # Panics
     /// Panics unless `out` is exactly [`Self::length`] bytes long.
-    pub fn write(&self, at: usize, out: &mut [u8]) {
+    pub fn write(&self, index: usize, out: &mut [u8]) {
         assert_eq!(
             out.len(),
-            self.length(at),
+            self.length(index),
             "buffer length must equal the fragment length"
         );
-        let header = if at == 0 {
+        let header = if index == 0 {
             &self.packet[..self.header_length]
         } else {
-            &self.later[..self.later_length]
+            &self.later_header[..self.later_header_length]
         };
-        let place = self.payload(at);
+        let range = self.payload(index);
         let length = out.len() as u16;
         let (head, payload) = out.split_at_mut(header.len());
         head.copy_from_slice(header);
-        payload.copy_from_slice(&self.packet[place.clone()]);
+        payload.copy_from_slice(&self.packet[range.clone()]);
         head[2..4].copy_from_slice(&length.to_be_bytes());
         // The input may itself be a fragment, so add its offset and preserve its MF flag in the
         // last piece.
-        let said = u16::from_be_bytes([self.packet[6], self.packet[7]]);
-        let offset = (said & OFFSET) + ((place.start - self.header_length) / 8) as u16;
-        let more = if place.end < self.packet.len() {
-            MORE
+        let flags_and_offset = u16::from_be_bytes([self.packet[6], self.packet[7]]);
+        let offset =
+            (flags_and_offset & OFFSET_MASK) + ((range.start - self.header_length) / 8) as u16;
+        let more = if range.end < self.packet.len() {
+            MORE_FRAGMENTS
         } else {
-            said & MORE
+            flags_and_offset & MORE_FRAGMENTS
         };
-        head[6..8].copy_from_slice(&(offset & OFFSET | more).to_be_bytes());
+        head[6..8].copy_from_slice(&(offset & OFFSET_MASK | more).to_be_bytes());
         head[10..12].fill(0);
         let sum = checksum::finish(checksum::sum(head));
         head[10..12].copy_from_slice(&sum);
@@ -137,7 +138,7 @@ fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, Malformed> {
             .get(from..from + length)
             .filter(|_| length > 0)
             .ok_or(Malformed)?;
-        if kind & COPIED != 0 {
+        if kind & OPTION_COPIED != 0 {
             out.get_mut(to..to + length)
                 .ok_or(Malformed)?
                 .copy_from_slice(option);
@@ -165,12 +166,12 @@ mod tests {
     }
 
     /// Validates and reassembles fragments (RFC 791 §3.2).
-    fn reassemble(fragments: &[Vec<u8>], largest: usize) -> (Vec<u8>, u16, bool) {
+    fn reassemble(fragments: &[Vec<u8>], mtu: usize) -> (Vec<u8>, u16, bool) {
         let mut payload = Vec::new();
         let mut first = None;
         let mut more = true;
         for fragment in fragments {
-            assert!(fragment.len() <= largest);
+            assert!(fragment.len() <= mtu);
             let header = Header::parse(fragment).expect("well formed");
             assert_eq!(header.total_length, fragment.len());
             assert_eq!(
@@ -178,22 +179,25 @@ mod tests {
                 0xffff
             );
             assert!(more, "nothing follows the last fragment");
-            let said = u16::from_be_bytes([fragment[6], fragment[7]]);
-            let base = *first.get_or_insert(said & OFFSET);
-            assert_eq!(usize::from((said & OFFSET) - base) * 8, payload.len());
+            let flags_and_offset = u16::from_be_bytes([fragment[6], fragment[7]]);
+            let base = *first.get_or_insert(flags_and_offset & OFFSET_MASK);
+            assert_eq!(
+                usize::from((flags_and_offset & OFFSET_MASK) - base) * 8,
+                payload.len()
+            );
             payload.extend(&fragment[header.header_length..]);
-            more = said & MORE != 0;
+            more = flags_and_offset & MORE_FRAGMENTS != 0;
         }
         (payload, first.unwrap_or(0), more)
     }
 
-    fn cut(packet: &[u8], largest: usize) -> Vec<Vec<u8>> {
+    fn fragment_packet(packet: &[u8], mtu: usize) -> Vec<Vec<u8>> {
         let header = Header::parse(packet).expect("well formed");
-        let fragments = Fragments::new(packet, &header, largest).expect("packet can be fragmented");
+        let fragments = Fragments::new(packet, &header, mtu).expect("packet can be fragmented");
         (0..fragments.count())
-            .map(|at| {
-                let mut out = vec![0; fragments.length(at)];
-                fragments.write(at, &mut out);
+            .map(|index| {
+                let mut out = vec![0; fragments.length(index)];
+                fragments.write(index, &mut out);
                 out
             })
             .collect()
@@ -202,15 +206,15 @@ mod tests {
     proptest! {
         #[test]
         fn fragments_reassemble_to_the_packet(
-            payload in 1usize..5000, largest in 68usize..1600, offset in 0u16..2000, more: bool, options in 0usize..3
+            payload in 1usize..5000, mtu in 68usize..1600, offset in 0u16..2000, more: bool, options in 0usize..3
         ) {
             // The cases are no options, Record Route (not copied), and Loose Source Route (copied)
             // plus Record Route.
             let options: &[u8] = [&[][..], &[7, 7, 4, 0, 0, 0, 0, 0], &[131, 7, 4, 10, 0, 0, 9, 1, 7, 3, 4, 0]][options];
-            let flags = offset | if more { MORE } else { 0 };
+            let flags = offset | if more { MORE_FRAGMENTS } else { 0 };
             let packet = packet(options, flags, payload);
-            let fragments = cut(&packet, largest);
-            let (reassembled, first, still_more) = reassemble(&fragments, largest);
+            let fragments = fragment_packet(&packet, mtu);
+            let (reassembled, first, still_more) = reassemble(&fragments, mtu);
             prop_assert_eq!(&reassembled[..], &packet[20 + options.len()..]);
             prop_assert_eq!((first, still_more), (offset, more));
         }
@@ -218,14 +222,14 @@ mod tests {
 
     #[test]
     fn only_copied_options_are_repeated() {
-        let fragments = cut(&packet(&[7, 3, 4, 131, 3, 4, 0, 0], 0, 400), 200);
+        let fragments = fragment_packet(&packet(&[7, 3, 4, 131, 3, 4, 0, 0], 0, 400), 200);
         assert_eq!(fragments[0][20..28], [7, 3, 4, 131, 3, 4, 0, 0]);
         assert_eq!(fragments[1][0], 0x46);
         assert_eq!(fragments[1][20..24], [131, 3, 4, 0]);
     }
 
     #[test]
-    fn a_packet_that_must_not_be_fragmented_is_refused() {
+    fn rejects_packet_with_df_set() {
         let packet = packet(&[], 0x4000, 400);
         let header = Header::parse(&packet).expect("well formed");
         assert!(Fragments::new(&packet, &header, 200).is_err());

@@ -45,9 +45,9 @@ pub enum Fragment {
 pub struct Malformed;
 
 /// Length of an IPv4 header without options.
-pub const IPV4_HEADER: usize = 20;
+pub const IPV4_HEADER_LEN: usize = 20;
 /// Length of an IPv6 header without extension headers.
-pub const IPV6_HEADER: usize = 40;
+pub const IPV6_HEADER_LEN: usize = 40;
 /// Maximum number of IPv6 extension headers. Packets with more are rejected.
 const MAX_EXTENSIONS: usize = 8;
 
@@ -71,7 +71,7 @@ impl Header {
 
 /// Reads a big-endian `u16` at offset `at`.
 #[inline]
-pub(crate) fn word(packet: &[u8], at: usize) -> Option<u16> {
+pub(crate) fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
 }
 
@@ -81,17 +81,20 @@ fn ports(protocol: u8, fragment: Fragment, packet: &[u8], at: usize) -> Option<(
     match (fragment, protocol) {
         (Fragment::Later, _) => None,
         (_, protocol::TCP | protocol::UDP | DCCP | protocol::SCTP | UDP_LITE) => {
-            Some((word(packet, at)?, word(packet, at.checked_add(2)?)?))
+            Some((read_u16(packet, at)?, read_u16(packet, at.checked_add(2)?)?))
         }
         _ => None,
     }
 }
 
 fn parse_v4(packet: &[u8]) -> Result<Header, Malformed> {
-    let fixed: &[u8; IPV4_HEADER] = packet.first_chunk().ok_or(Malformed)?;
+    let fixed: &[u8; IPV4_HEADER_LEN] = packet.first_chunk().ok_or(Malformed)?;
     let header_length = usize::from(fixed[0] & 0x0f) * 4;
     let total_length = usize::from(u16::from_be_bytes([fixed[2], fixed[3]]));
-    if header_length < IPV4_HEADER || total_length < header_length || total_length > packet.len() {
+    if header_length < IPV4_HEADER_LEN
+        || total_length < header_length
+        || total_length > packet.len()
+    {
         return Err(Malformed);
     }
     let packet = &packet[..total_length];
@@ -123,11 +126,11 @@ fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
     const FRAGMENT: u8 = 44;
     const DESTINATION_OPTIONS: u8 = 60;
 
-    let fixed: &[u8; IPV6_HEADER] = packet.first_chunk().ok_or(Malformed)?;
-    let total_length = IPV6_HEADER + usize::from(u16::from_be_bytes([fixed[4], fixed[5]]));
+    let fixed: &[u8; IPV6_HEADER_LEN] = packet.first_chunk().ok_or(Malformed)?;
+    let total_length = IPV6_HEADER_LEN + usize::from(u16::from_be_bytes([fixed[4], fixed[5]]));
     let packet = packet.get(..total_length).ok_or(Malformed)?;
     let mut protocol = fixed[6];
-    let mut at = IPV6_HEADER;
+    let mut at = IPV6_HEADER_LEN;
     let mut fragment = Fragment::Whole;
     let mut extensions = 0;
     while fragment != Fragment::Later {
@@ -136,7 +139,7 @@ fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
                 8 + 8 * usize::from(*packet.get(at + 1).ok_or(Malformed)?)
             }
             FRAGMENT => {
-                let offset = word(packet, at + 2).ok_or(Malformed)?;
+                let offset = read_u16(packet, at + 2).ok_or(Malformed)?;
                 fragment = match (offset & 0xfff8, offset & 1) {
                     (0, 0) => fragment,
                     (0, _) => Fragment::First,
@@ -154,9 +157,9 @@ fn parse_v6(packet: &[u8]) -> Result<Header, Malformed> {
         at += length;
     }
     let address = |at: usize| -> IpAddr {
-        let mut octets = [0; 16];
-        octets.copy_from_slice(&fixed[at..at + 16]);
-        Ipv6Addr::from(octets).into()
+        let mut bytes = [0; 16];
+        bytes.copy_from_slice(&fixed[at..at + 16]);
+        Ipv6Addr::from(bytes).into()
     };
     Ok(Header {
         family: Family::V6,
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_fragment_shows_no_ports() {
+    fn non_initial_fragment_has_no_ports() {
         let mut packet = v4(&[0; 12]);
         packet[6..8].copy_from_slice(&[0x00, 0x10]);
         let header = Header::parse(&packet).expect("well formed");
@@ -221,7 +224,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lengths_never_exceed_the_octets(mut packet in proptest::collection::vec(any::<u8>(), 0..200), v6: bool) {
+        fn parsed_lengths_stay_within_buffer(mut packet in proptest::collection::vec(any::<u8>(), 0..200), v6: bool) {
             if let Some(first) = packet.first_mut() {
                 *first = if v6 { 0x60 } else { 0x45 + (*first & 3) };
             }

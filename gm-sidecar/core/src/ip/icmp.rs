@@ -2,7 +2,7 @@
 //! RFC 4443 §3.2).
 
 use super::checksum;
-use super::header::{Fragment, Header, IPV4_HEADER, IPV6_HEADER};
+use super::header::{Fragment, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN};
 use super::protocol;
 use crate::ip::Family;
 
@@ -10,7 +10,7 @@ use crate::ip::Family;
 /// (RFC 1812 §4.3.2.3).
 pub const MAX_LENGTH: usize = 1280;
 const MAX_LENGTH_V4: usize = 576;
-const ICMP_HEADER: usize = 8;
+const ICMP_HEADER_LEN: usize = 8;
 
 /// Writes an ICMP "packet too big" error for `packet` that reports `mtu`, and returns its length.
 ///
@@ -19,10 +19,10 @@ const ICMP_HEADER: usize = 8;
 ///
 /// The error's source is the packet's destination, because the tunnel has no router address of its
 /// own.
-pub fn too_big(
+pub fn write_too_big(
     packet: &[u8],
     header: &Header,
-    largest: usize,
+    mtu: usize,
     out: &mut [u8; MAX_LENGTH],
 ) -> Option<usize> {
     let is_error = match (header.protocol, packet.get(header.header_length)) {
@@ -35,15 +35,17 @@ pub fn too_big(
     }
     match header.family {
         Family::V4 if header.is_multicast() => None,
-        Family::V4 => too_big_v4(packet, largest, out),
-        Family::V6 => too_big_v6(packet, header, largest, out),
+        Family::V4 => too_big_v4(packet, mtu, out),
+        Family::V6 => too_big_v6(packet, header, mtu, out),
     }
 }
 
-fn too_big_v4(packet: &[u8], largest: usize, out: &mut [u8; MAX_LENGTH]) -> Option<usize> {
-    let quoted = packet.len().min(MAX_LENGTH_V4 - IPV4_HEADER - ICMP_HEADER);
-    let length = IPV4_HEADER + ICMP_HEADER + quoted;
-    let (head, body) = out[..length].split_at_mut(IPV4_HEADER);
+fn too_big_v4(packet: &[u8], mtu: usize, out: &mut [u8; MAX_LENGTH]) -> Option<usize> {
+    let quoted = packet
+        .len()
+        .min(MAX_LENGTH_V4 - IPV4_HEADER_LEN - ICMP_HEADER_LEN);
+    let length = IPV4_HEADER_LEN + ICMP_HEADER_LEN + quoted;
+    let (head, body) = out[..length].split_at_mut(IPV4_HEADER_LEN);
     head.copy_from_slice(&[
         0x45,
         0xc0,
@@ -72,9 +74,9 @@ fn too_big_v4(packet: &[u8], largest: usize, out: &mut [u8; MAX_LENGTH]) -> Opti
     let sum = checksum::finish(checksum::sum(head));
     head[10..12].copy_from_slice(&sum);
 
-    let [high, low] = u16::try_from(largest).unwrap_or(u16::MAX).to_be_bytes();
-    body[..ICMP_HEADER].copy_from_slice(&[3, 4, 0, 0, 0, 0, high, low]);
-    body[ICMP_HEADER..].copy_from_slice(packet.get(..quoted)?);
+    let [high, low] = u16::try_from(mtu).unwrap_or(u16::MAX).to_be_bytes();
+    body[..ICMP_HEADER_LEN].copy_from_slice(&[3, 4, 0, 0, 0, 0, high, low]);
+    body[ICMP_HEADER_LEN..].copy_from_slice(packet.get(..quoted)?);
     let sum = checksum::finish(checksum::sum(body));
     body[2..4].copy_from_slice(&sum);
     Some(length)
@@ -83,14 +85,16 @@ fn too_big_v4(packet: &[u8], largest: usize, out: &mut [u8; MAX_LENGTH]) -> Opti
 fn too_big_v6(
     packet: &[u8],
     header: &Header,
-    largest: usize,
+    mtu: usize,
     out: &mut [u8; MAX_LENGTH],
 ) -> Option<usize> {
-    let quoted = packet.len().min(MAX_LENGTH - IPV6_HEADER - ICMP_HEADER);
-    let length = IPV6_HEADER + ICMP_HEADER + quoted;
-    let (head, body) = out[..length].split_at_mut(IPV6_HEADER);
+    let quoted = packet
+        .len()
+        .min(MAX_LENGTH - IPV6_HEADER_LEN - ICMP_HEADER_LEN);
+    let length = IPV6_HEADER_LEN + ICMP_HEADER_LEN + quoted;
+    let (head, body) = out[..length].split_at_mut(IPV6_HEADER_LEN);
     head[..8].copy_from_slice(&[0x60, 0, 0, 0, 0, 0, protocol::ICMPV6, 64]);
-    head[4..6].copy_from_slice(&((length - IPV6_HEADER) as u16).to_be_bytes());
+    head[4..6].copy_from_slice(&((length - IPV6_HEADER_LEN) as u16).to_be_bytes());
     let source = if header.is_multicast() {
         packet.get(8..24)?
     } else {
@@ -100,8 +104,8 @@ fn too_big_v6(
     head[24..40].copy_from_slice(packet.get(8..24)?);
 
     body[..4].copy_from_slice(&[2, 0, 0, 0]);
-    body[4..8].copy_from_slice(&u32::try_from(largest).unwrap_or(u32::MAX).to_be_bytes());
-    body[ICMP_HEADER..].copy_from_slice(packet.get(..quoted)?);
+    body[4..8].copy_from_slice(&u32::try_from(mtu).unwrap_or(u32::MAX).to_be_bytes());
+    body[ICMP_HEADER_LEN..].copy_from_slice(packet.get(..quoted)?);
     let pseudo = checksum::pseudo_header(&head[8..40], protocol::ICMPV6, body.len());
     let sum = checksum::finish(pseudo + checksum::sum(body));
     body[2..4].copy_from_slice(&sum);
@@ -113,14 +117,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv4_answer_names_the_size_and_quotes_the_packet() {
+    fn ipv4_error_reports_mtu_and_quotes_packet() {
         let mut packet = hex::decode("450007d012344000401100000a0000010a000002").expect("hex");
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
         let mut out = [0; MAX_LENGTH];
-        let length = too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
-        let answer = &out[..length];
-        let read = Header::parse(answer).expect("well formed");
+        let length = write_too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
+        let response = &out[..length];
+        let read = Header::parse(response).expect("well formed");
         assert_eq!(
             (length, read.total_length, read.protocol),
             (576, 576, protocol::ICMP)
@@ -129,22 +133,22 @@ mod tests {
             (read.source, read.destination),
             (header.destination, header.source)
         );
-        assert_eq!(answer[20..22], [3, 4]);
-        assert_eq!(answer[24..28], [0, 0, 0x05, 0x78]);
-        assert_eq!(answer[28..], packet[..548]);
-        assert_eq!(checksum::fold(checksum::sum(&answer[..20])), 0xffff);
-        assert_eq!(checksum::fold(checksum::sum(&answer[20..])), 0xffff);
+        assert_eq!(response[20..22], [3, 4]);
+        assert_eq!(response[24..28], [0, 0, 0x05, 0x78]);
+        assert_eq!(response[28..], packet[..548]);
+        assert_eq!(checksum::fold(checksum::sum(&response[..20])), 0xffff);
+        assert_eq!(checksum::fold(checksum::sum(&response[20..])), 0xffff);
     }
 
     #[test]
-    fn ipv6_answer_fits_the_minimum_mtu() {
+    fn ipv6_error_fits_minimum_mtu() {
         let mut packet = vec![0x60, 0, 0, 0, 0x07, 0xa8, 17, 64];
         packet.extend([0xfd; 16]);
         packet.extend([0xfc; 16]);
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
         let mut out = [0; MAX_LENGTH];
-        assert_eq!(too_big(&packet, &header, 1400, &mut out), Some(1280));
+        assert_eq!(write_too_big(&packet, &header, 1400, &mut out), Some(1280));
         assert_eq!(out[40..48].first_chunk(), Some(&[2u8, 0]));
         assert_eq!(out[44..48], 1400u32.to_be_bytes());
         let pseudo = checksum::pseudo_header(&out[8..40], 58, 1240);
@@ -152,20 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn errors_fragments_and_multicast_get_no_answer() {
+    fn no_icmp_error_for_errors_fragments_or_multicast() {
         let mut packet = hex::decode("4500003c12344000400100000a0000010a000002").expect("hex");
         packet.resize(60, 3); // ICMP type 3
         let mut out = [0; MAX_LENGTH];
-        let answer = |packet: &[u8], out: &mut _| {
-            too_big(packet, &Header::parse(packet).expect("ip"), 40, out)
+        let response = |packet: &[u8], out: &mut _| {
+            write_too_big(packet, &Header::parse(packet).expect("ip"), 40, out)
         };
-        assert_eq!(answer(&packet, &mut out), None);
+        assert_eq!(response(&packet, &mut out), None);
         packet[20] = 8; // echo
-        assert!(answer(&packet, &mut out).is_some());
+        assert!(response(&packet, &mut out).is_some());
         packet[16] = 239;
-        assert_eq!(answer(&packet, &mut out), None);
+        assert_eq!(response(&packet, &mut out), None);
         packet[16] = 10;
         packet[6..8].copy_from_slice(&[0, 1]);
-        assert_eq!(answer(&packet, &mut out), None);
+        assert_eq!(response(&packet, &mut out), None);
     }
 }

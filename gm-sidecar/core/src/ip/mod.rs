@@ -27,14 +27,14 @@ pub enum Family {
 }
 
 impl Family {
-    pub fn of(address: IpAddr) -> Self {
+    pub fn from_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
         }
     }
 
-    pub fn addresses(self) -> AddressRange {
+    pub fn address_range(self) -> AddressRange {
         match self {
             Self::V4 => AddressRange::ANY_V4,
             Self::V6 => AddressRange::ANY_V6,

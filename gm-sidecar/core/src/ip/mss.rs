@@ -7,23 +7,23 @@ use crate::ip::Family;
 
 const SYN: u8 = 0x02;
 const OPTION_END: u8 = 0;
-const OPTION_NOTHING: u8 = 1;
-const OPTION_SEGMENT_SIZE: u8 = 2;
+const OPTION_NOP: u8 = 1;
+const OPTION_MSS: u8 = 2;
 /// TCP-AO (RFC 5925), whose MAC covers the other options.
 const OPTION_AUTHENTICATION: u8 = 29;
 /// Length of the TCP timestamp option, which every segment of a bulk flow carries.
-const TIMESTAMPS: u16 = 12;
+const TIMESTAMP_OPTION_LEN: u16 = 12;
 /// The payload of a full segment is rounded down to a multiple of this. Otherwise the kernel copies
 /// to an address a few bytes ahead of the source within a page, which takes fifteen times as long
 /// on AMD Zen 3.
-const PAYLOAD_STEP: u16 = 8;
+const PAYLOAD_ALIGNMENT: u16 = 8;
 /// Lower bound for the clamped MSS. RFC 9293 requires IPv4 hosts to accept 536 bytes.
-const FLOOR: u16 = 536;
+const MIN_MSS: u16 = 536;
 
 /// Lowers the MSS option of a SYN so that packets stay within `mtu` bytes and full segments are
 /// fast to copy. Updates the checksum, which must not be partial. Returns whether the packet
 /// changed.
-pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
+pub fn clamp(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
     if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
         return false;
     }
@@ -31,9 +31,9 @@ pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
         Family::V4 => 20,
         Family::V6 => 40,
     };
-    let limit = u16::try_from(largest.saturating_sub(network + 20))
+    let limit = u16::try_from(mtu.saturating_sub(network + 20))
         .unwrap_or(u16::MAX)
-        .max(FLOOR);
+        .max(MIN_MSS);
     let Some(transport) = packet.get_mut(header.header_length..header.total_length) else {
         return false;
     };
@@ -46,7 +46,7 @@ pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
     let end = (usize::from(offset >> 4) * 4).min(transport.len());
     let (mut at, mut segment_size, mut authenticated) = (20, None, false);
     while at < end && transport[at] != OPTION_END {
-        if transport[at] == OPTION_NOTHING {
+        if transport[at] == OPTION_NOP {
             at += 1;
             continue;
         }
@@ -57,20 +57,20 @@ pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
             break;
         }
         match transport[at] {
-            OPTION_SEGMENT_SIZE if length == 4 => segment_size = segment_size.or(Some(at + 2)),
+            OPTION_MSS if length == 4 => segment_size = segment_size.or(Some(at + 2)),
             OPTION_AUTHENTICATION => authenticated = true,
             _ => {}
         }
         at += length;
     }
-    segment_size.is_some_and(|at| lower(transport, at, limit, !authenticated))
+    segment_size.is_some_and(|at| lower_mss(transport, at, limit, !authenticated))
 }
 
-fn lower(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
+fn lower_mss(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     let before = [transport[at], transport[at + 1]];
     let mut limit = limit.min(u16::from_be_bytes(before));
-    if round && limit > FLOOR {
-        limit = (limit - (limit - TIMESTAMPS) % PAYLOAD_STEP).max(FLOOR);
+    if round && limit > MIN_MSS {
+        limit = (limit - (limit - TIMESTAMP_OPTION_LEN) % PAYLOAD_ALIGNMENT).max(MIN_MSS);
     }
     if limit == u16::from_be_bytes(before) {
         return false;
@@ -118,54 +118,57 @@ mod tests {
         packet
     }
 
-    fn checksum_holds(packet: &[u8]) -> bool {
+    fn has_valid_checksum(packet: &[u8]) -> bool {
         let pseudo = checksum::pseudo_header(&packet[12..20], 6, packet.len() - 20);
         checksum::fold(pseudo + checksum::sum(&packet[20..])) == 0xffff
     }
 
-    fn clamped(options: &[u8], largest: usize) -> (bool, Vec<u8>) {
+    fn clamp_options(options: &[u8], mtu: usize) -> (bool, Vec<u8>) {
         let mut packet = syn(options);
         let header = Header::parse(&packet).expect("well formed");
-        let changed = clamp(&mut packet, &header, largest);
-        assert!(checksum_holds(&packet));
+        let changed = clamp(&mut packet, &header, mtu);
+        assert!(has_valid_checksum(&packet));
         (changed, packet[40..].to_vec())
     }
 
     #[test]
-    fn a_large_segment_size_is_lowered_and_the_checksum_follows() {
+    fn lowers_large_mss_and_updates_checksum() {
         assert_eq!(
-            clamped(&[2, 4, 0x05, 0xb4], 1420),
+            clamp_options(&[2, 4, 0x05, 0xb4], 1420),
             (true, vec![2, 4, 0x05, 0x64])
         );
         // A single NOP puts the MSS option at an odd offset.
         assert_eq!(
-            clamped(&[1, 2, 4, 0x05, 0xb4, 1, 1, 0], 1420),
+            clamp_options(&[1, 2, 4, 0x05, 0xb4, 1, 1, 0], 1420),
             (true, vec![1, 2, 4, 0x05, 0x64, 1, 1, 0])
         );
     }
 
     #[test]
-    fn a_fitting_size_and_broken_options_are_left_alone() {
-        assert!(!clamped(&[2, 4, 0x05, 0x04], 1420).0);
+    fn ignores_small_mss_and_malformed_options() {
+        assert!(!clamp_options(&[2, 4, 0x05, 0x04], 1420).0);
         assert!(
-            !clamped(&[3, 0, 2, 4], 1420).0,
+            !clamp_options(&[3, 0, 2, 4], 1420).0,
             "a zero-length option stops parsing"
         );
         assert!(
-            !clamped(&[3, 200, 2, 4], 1420).0,
+            !clamp_options(&[3, 200, 2, 4], 1420).0,
             "an option that overruns the header stops parsing"
         );
-        assert!(!clamped(&[], 1420).0);
+        assert!(!clamp_options(&[], 1420).0);
     }
 
     #[test]
     fn the_payload_of_a_full_segment_is_rounded_unless_the_options_are_authenticated() {
         let [announced, rounded] =
             [1386_u16, 1380].map(|size| [[2, 4], size.to_be_bytes()].concat());
-        assert_eq!(clamped(&announced, 1426), (true, rounded));
+        assert_eq!(clamp_options(&announced, 1426), (true, rounded));
         let authenticated = [&announced[..], &[OPTION_AUTHENTICATION, 4, 0, 0]].concat();
-        assert!(!clamped(&authenticated, 1426).0);
-        assert!(!clamped(&[2, 4, 0x02, 0x18], 1426).0, "536 is the minimum");
+        assert!(!clamp_options(&authenticated, 1426).0);
+        assert!(
+            !clamp_options(&[2, 4, 0x02, 0x18], 1426).0,
+            "536 is the minimum"
+        );
     }
 
     #[test]

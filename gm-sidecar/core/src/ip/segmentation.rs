@@ -9,13 +9,13 @@ use super::protocol;
 use super::virtio::{Segmentation, VirtioHeader};
 use crate::ip::Family;
 
-const TCP_HEADER: usize = 20;
-const UDP_HEADER: usize = 8;
+const TCP_HEADER_LEN: usize = 20;
+const UDP_HEADER_LEN: usize = 8;
 const TCP_FIN: u8 = 0x01;
 const TCP_PSH: u8 = 0x08;
 const TCP_CWR: u8 = 0x80;
-const TCP_CHECKSUM: usize = 16;
-const UDP_CHECKSUM: usize = 6;
+const TCP_CHECKSUM_OFFSET: usize = 16;
+const UDP_CHECKSUM_OFFSET: usize = 6;
 
 /// A GSO packet split into segments.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +36,7 @@ impl<'a> Segments<'a> {
         packet: &'a [u8],
         header: &Header,
         virtio: &VirtioHeader,
-        largest: usize,
+        mtu: usize,
     ) -> Result<Self, Malformed> {
         let transport = header.header_length;
         let (tcp, family) = match virtio.segmentation {
@@ -55,17 +55,17 @@ impl<'a> Segments<'a> {
         let rest = packet.get(transport..).ok_or(Malformed)?;
         let transport_length = if tcp {
             let length = usize::from(rest.get(12).ok_or(Malformed)? >> 4) * 4;
-            if length < TCP_HEADER {
+            if length < TCP_HEADER_LEN {
                 return Err(Malformed);
             }
             length
         } else {
-            UDP_HEADER
+            UDP_HEADER_LEN
         };
         let headers = transport + transport_length;
         let mut payload_per_segment = usize::from(virtio.segment_size);
         if tcp {
-            payload_per_segment = payload_per_segment.min(largest.saturating_sub(headers));
+            payload_per_segment = payload_per_segment.min(mtu.saturating_sub(headers));
         }
         if packet.len() <= headers || payload_per_segment == 0 {
             return Err(Malformed);
@@ -84,7 +84,7 @@ impl<'a> Segments<'a> {
     ///
     /// Returns `None` for other protocols, fragments and signed segments (RFC 2385, RFC 5925). Also
     /// returns `None` if the checksum is bad, because recomputing it would hide the corruption.
-    pub fn of_lone_tcp(packet: &'a [u8], header: &Header, largest: usize) -> Option<Self> {
+    pub fn from_oversized_tcp(packet: &'a [u8], header: &Header, mtu: usize) -> Option<Self> {
         if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
             return None;
         }
@@ -97,16 +97,16 @@ impl<'a> Segments<'a> {
             segment_size: u16::MAX,
             ..VirtioHeader::PLAIN
         };
-        let segments = Self::new(packet, header, &virtio, largest).ok()?;
+        let segments = Self::new(packet, header, &virtio, mtu).ok()?;
         let addresses = match header.family {
             Family::V4 => packet.get(12..20)?,
             Family::V6 => packet.get(8..40)?,
         };
         let transport = packet.get(header.header_length..)?;
-        let options = packet.get(header.header_length + TCP_HEADER..segments.headers)?;
+        let options = packet.get(header.header_length + TCP_HEADER_LEN..segments.headers)?;
         let pseudo = checksum::pseudo_header(addresses, protocol::TCP, transport.len());
-        let is_sound = checksum::fold(pseudo + checksum::sum(transport)) == u16::MAX;
-        (is_sound && !is_signed(options)).then_some(segments)
+        let checksum_ok = checksum::fold(pseudo + checksum::sum(transport)) == u16::MAX;
+        (checksum_ok && !is_signed(options)).then_some(segments)
     }
 
     /// Returns the number of segments, which is at least 1.
@@ -115,9 +115,9 @@ impl<'a> Segments<'a> {
     }
 
     /// Returns the length in bytes of segment `index` (zero-based).
-    pub fn length(&self, at: usize) -> usize {
+    pub fn length(&self, index: usize) -> usize {
         let payload = self.packet.len() - self.headers;
-        let before = (at * self.payload_per_segment).min(payload);
+        let before = (index * self.payload_per_segment).min(payload);
         self.headers + self.payload_per_segment.min(payload - before)
     }
 
@@ -126,14 +126,14 @@ impl<'a> Segments<'a> {
     /// # Panics
     /// Panics unless `out` is exactly [`Self::length`] bytes long.
     #[inline]
-    pub fn write(&self, at: usize, out: &mut [u8]) {
-        let length = self.length(at);
+    pub fn write(&self, index: usize, out: &mut [u8]) {
+        let length = self.length(index);
         assert_eq!(
             out.len(),
             length,
             "buffer length must equal the segment length"
         );
-        let skip = at * self.payload_per_segment;
+        let skip = index * self.payload_per_segment;
         let (headers, payload) = out.split_at_mut(self.headers);
         headers.copy_from_slice(&self.packet[..self.headers]);
         payload.copy_from_slice(&self.packet[self.headers + skip..][..payload.len()]);
@@ -144,7 +144,7 @@ impl<'a> Segments<'a> {
         let pseudo = match self.family {
             Family::V4 => {
                 network[2..4].copy_from_slice(&(length as u16).to_be_bytes());
-                let id = u16::from_be_bytes([network[4], network[5]]).wrapping_add(at as u16);
+                let id = u16::from_be_bytes([network[4], network[5]]).wrapping_add(index as u16);
                 network[4..6].copy_from_slice(&id.to_be_bytes());
                 network[10..12].fill(0);
                 let sum = checksum::finish(checksum::sum(network));
@@ -163,13 +163,13 @@ impl<'a> Segments<'a> {
             if !last {
                 transport[13] &= !(TCP_FIN | TCP_PSH);
             }
-            if at > 0 {
+            if index > 0 {
                 transport[13] &= !TCP_CWR;
             }
-            (protocol::TCP, TCP_CHECKSUM)
+            (protocol::TCP, TCP_CHECKSUM_OFFSET)
         } else {
             transport[4..6].copy_from_slice(&(transport_length as u16).to_be_bytes());
-            (protocol::UDP, UDP_CHECKSUM)
+            (protocol::UDP, UDP_CHECKSUM_OFFSET)
         };
         transport[checksum_at..checksum_at + 2].fill(0);
         let mut sum = checksum::finish(
@@ -188,14 +188,14 @@ impl<'a> Segments<'a> {
 /// options.
 fn is_signed(mut options: &[u8]) -> bool {
     const END: u8 = 0;
-    const NOTHING: u8 = 1;
+    const NOP: u8 = 1;
     const MD5: u8 = 19;
-    const AUTHENTICATION: u8 = 29;
+    const TCP_AO: u8 = 29;
     while let Some((&kind, rest)) = options.split_first() {
         options = match kind {
             END => return false,
-            NOTHING => rest,
-            MD5 | AUTHENTICATION => return true,
+            NOP => rest,
+            MD5 | TCP_AO => return true,
             _ => match rest
                 .first()
                 .and_then(|length| options.get(usize::from(*length)..))
@@ -220,7 +220,7 @@ pub fn complete_checksum(packet: &mut [u8], virtio: &VirtioHeader) -> Result<(),
         return Err(Malformed);
     }
     let mut sum = checksum::finish(checksum::sum(&packet[start..]));
-    if sum == [0, 0] && usize::from(virtio.checksum_offset) == UDP_CHECKSUM {
+    if sum == [0, 0] && usize::from(virtio.checksum_offset) == UDP_CHECKSUM_OFFSET {
         sum = [0xff, 0xff];
     }
     packet[at..at + 2].copy_from_slice(&sum);

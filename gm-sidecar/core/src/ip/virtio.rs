@@ -2,12 +2,12 @@
 //! byte order.
 
 /// Length of the virtio-net header in bytes.
-pub const LENGTH: usize = 10;
+pub const HEADER_LEN: usize = 10;
 
 /// Flag: the checksum at `checksum_start + checksum_offset` holds the pseudo-header's sum only.
 const NEEDS_CHECKSUM: u8 = 1;
 /// The ECN flag in the GSO type field (`VIRTIO_NET_HDR_GSO_ECN`).
-const CONGESTION: u8 = 0x80;
+const GSO_ECN: u8 = 0x80;
 
 /// The GSO type of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,11 +49,11 @@ impl VirtioHeader {
     };
 
     /// Parses the header. Returns `None` for an unsupported GSO type.
-    pub fn parse(octets: &[u8; LENGTH]) -> Option<Self> {
-        let word = |at: usize| u16::from_ne_bytes([octets[at], octets[at + 1]]);
+    pub fn parse(bytes: &[u8; HEADER_LEN]) -> Option<Self> {
+        let word = |at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);
         Some(Self {
-            needs_checksum: octets[0] & NEEDS_CHECKSUM != 0,
-            segmentation: match octets[1] & !CONGESTION {
+            needs_checksum: bytes[0] & NEEDS_CHECKSUM != 0,
+            segmentation: match bytes[1] & !GSO_ECN {
                 0 => Segmentation::None,
                 1 => Segmentation::TcpV4,
                 4 => Segmentation::TcpV6,
@@ -68,7 +68,7 @@ impl VirtioHeader {
     }
 
     /// Serializes the header.
-    pub fn write(&self) -> [u8; LENGTH] {
+    pub fn write(&self) -> [u8; HEADER_LEN] {
         let [h0, h1] = self.header_length.to_ne_bytes();
         let [s0, s1] = self.segment_size.to_ne_bytes();
         let [c0, c1] = self.checksum_start.to_ne_bytes();
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_survives_writing_and_reading() {
+    fn header_round_trips() {
         let header = VirtioHeader {
             needs_checksum: true,
             segmentation: Segmentation::TcpV6,
@@ -113,7 +113,10 @@ mod tests {
             checksum_offset: 16,
         };
         assert_eq!(VirtioHeader::parse(&header.write()), Some(header));
-        assert_eq!(VirtioHeader::parse(&[0; LENGTH]), Some(VirtioHeader::PLAIN));
+        assert_eq!(
+            VirtioHeader::parse(&[0; HEADER_LEN]),
+            Some(VirtioHeader::PLAIN)
+        );
         assert_eq!(
             VirtioHeader::parse(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]),
             None,

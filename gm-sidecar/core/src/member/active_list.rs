@@ -18,137 +18,140 @@ use crate::spd::{Action, Rule, Selector};
 
 /// How long after the switchover packets that follow the old list are still accepted. Members know
 /// the group's pseudotime to within half a second.
-const STRAGGLERS: Duration = Duration::from_secs(1);
+const SWITCHOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// Maximum time that a new list waits for its keys. Equal to the maximum activation delay of a
 /// group.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const MAX_KEY_WAIT: Duration = Duration::from_secs(60);
 
 /// Maximum number of rules during a transition. A change that needs more takes effect immediately.
-const MOST_RULES: usize = 1024;
+const MAX_TRANSITION_RULES: usize = 1024;
 
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
-pub(super) struct ListInForce {
-    lines: Vec<Line>,
+pub(super) struct ActiveList {
+    entries: Vec<ListEntry>,
     /// Flows that only the inactive list of a transition encrypts. They are kept out of `entries`,
     /// where they would allow plaintext return traffic that the firewall otherwise blocks.
-    pub(super) unnamed: Vec<Selector>,
+    pub(super) inbound_only: Vec<Selector>,
     /// During a transition, the list used to select SAs by peers that switch earlier or later than
     /// this member.
-    pub(super) other: Option<Vec<Rule>>,
-    change: Option<Change>,
+    pub(super) transition_rules: Option<Vec<Rule>>,
+    transition: Option<Transition>,
     /// Time of the next call to [`ActiveList::update`]: the switchover or the end of the
     /// transition.
     pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Change {
+struct Transition {
     /// Scheduled switchover time. The switchover is postponed if the new list's keys are not yet
     /// active.
     at: Instant,
-    before: Vec<Rule>,
+    old_rules: Vec<Rule>,
     /// Whether this member already uses the new list, ahead of its peers.
-    at_once: bool,
+    immediate: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+struct ListEntry {
     rule: Rule,
     /// Whether the flow is accepted both encrypted and as plaintext, because only one of the two
     /// lists encrypts it.
-    either: bool,
+    accepts_both: bool,
 }
 
-impl ListInForce {
+impl ActiveList {
     /// Schedules the switch to a newly announced list for time `at`. `replaced` holds the old and
     /// new numbers of renumbered SAs.
-    pub(super) fn take_over(&mut self, at: Instant, replaced: &[(u16, u16)]) {
-        let mut before = self.rules();
-        for rule in &mut before {
+    pub(super) fn schedule_switch(&mut self, at: Instant, replaced: &[(u16, u16)]) {
+        let mut old_rules = self.rules();
+        for rule in &mut old_rules {
             if let Action::Protect { association } = &mut rule.action
                 && let Some((_, new)) = replaced.iter().find(|(old, _)| old == association)
             {
                 *association = *new;
             }
         }
-        self.change = Some(Change {
+        self.transition = Some(Transition {
             at,
-            before,
-            at_once: false,
+            old_rules,
+            immediate: false,
         });
     }
 
     /// Switches to a newly announced list now, while peers switch at `at`. Newly protected flows
     /// are no longer sent as plaintext, but are still accepted as plaintext until the peers have
     /// switched.
-    pub(super) fn take_over_at_once(&mut self, at: Instant) {
-        self.change = Some(Change {
+    pub(super) fn switch_immediately(&mut self, at: Instant) {
+        self.transition = Some(Transition {
             at,
-            before: self.rules(),
-            at_once: true,
+            old_rules: self.rules(),
+            immediate: true,
         });
     }
 
     /// Recomputes the rules that are active at `now`. `active_since` returns the activation time of
     /// an SA's keys, or `None` if it has no keys.
-    pub(super) fn settle(
+    pub(super) fn update(
         &mut self,
         announced: &[Rule],
         now: Instant,
-        in_use_since: impl Fn(u16, Family) -> Option<Instant>,
+        active_since: impl Fn(u16, Family) -> Option<Instant>,
     ) {
-        let change = self.change.take();
+        let transition = self.transition.take();
         *self = Self::default();
-        if let Some(change) = change {
+        if let Some(transition) = transition {
             let first_use = |rule: &Rule| match rule.action {
                 Action::Protect { association } => {
-                    in_use_since(association, rule.selector.family())
+                    active_since(association, rule.selector.family())
                 }
                 Action::Clear => None,
             };
             let starts = announced
                 .iter()
                 .filter_map(first_use)
-                .filter(|since| *since <= change.at + LONGEST_WAIT)
-                .fold(change.at, Instant::max);
-            let ends = starts + STRAGGLERS;
+                .filter(|since| *since <= transition.at + MAX_KEY_WAIT)
+                .fold(transition.at, Instant::max);
+            let ends = starts + SWITCHOVER_GRACE;
             if now < ends {
-                let (ours, other, due) = if now < starts && !change.at_once {
-                    (change.before.as_slice(), announced, starts)
+                let (ours, other, due) = if now < starts && !transition.immediate {
+                    (transition.old_rules.as_slice(), announced, starts)
                 } else {
-                    (announced, change.before.as_slice(), ends)
+                    (announced, transition.old_rules.as_slice(), ends)
                 };
-                (self.lines, self.unnamed) = weave(ours, other);
-                if self.lines.len() <= MOST_RULES {
-                    self.other = Some(other.to_vec());
+                (self.entries, self.inbound_only) = merge_lists(ours, other);
+                if self.entries.len() <= MAX_TRANSITION_RULES {
+                    self.transition_rules = Some(other.to_vec());
                     self.due = Some(due);
-                    self.change = Some(change);
+                    self.transition = Some(transition);
                     return;
                 }
-                self.unnamed.clear();
+                self.inbound_only.clear();
             }
         }
-        self.lines = announced
+        self.entries = announced
             .iter()
-            .map(|rule| Line {
+            .map(|rule| ListEntry {
                 rule: rule.clone(),
-                either: false,
+                accepts_both: false,
             })
             .collect();
     }
 
     /// Shifts a pending switchover by a pseudotime correction, in the same way as the key times.
-    pub(super) fn correct(&mut self, correction: Correction, now: Instant) {
-        if let Some(change) = &mut self.change {
-            correction.apply(&mut change.at, now);
+    pub(super) fn apply_correction(&mut self, correction: Correction, now: Instant) {
+        if let Some(transition) = &mut self.transition {
+            correction.apply(&mut transition.at, now);
         }
     }
 
     /// Returns the rules that select the SA for outbound packets.
     pub(super) fn rules(&self) -> Vec<Rule> {
-        self.lines.iter().map(|line| line.rule.clone()).collect()
+        self.entries
+            .iter()
+            .map(|entry| entry.rule.clone())
+            .collect()
     }
 
     /// Returns the entries that the kernel must enforce. `outbound` is whether the member encrypts
@@ -159,85 +162,88 @@ impl ListInForce {
         outbound: bool,
         inbound: bool,
     ) -> impl Iterator<Item = PlanEntry> {
-        self.lines.iter().map(move |line| PlanEntry {
+        self.entries.iter().map(move |entry| PlanEntry {
             origin: Origin::Group(group_id),
-            treatment: match line.rule.action {
-                Action::Clear if line.either => ACCEPTED_ENCRYPTED,
-                Action::Clear => Treatment::Clear,
+            treatment: match entry.rule.action {
+                Action::Clear if entry.accepts_both => SEND_PLAINTEXT_ACCEPT_BOTH,
+                Action::Clear => Treatment::Plaintext,
                 Action::Protect { .. } => Treatment::Protect {
                     outbound,
-                    inbound: inbound && !line.either,
+                    inbound: inbound && !entry.accepts_both,
                 },
             },
-            selector: line.rule.selector.clone(),
+            selector: entry.rule.selector.clone(),
         })
     }
 }
 
 /// Treatment for flows that are sent as plaintext and accepted both as plaintext and encrypted.
-const ACCEPTED_ENCRYPTED: Treatment = Treatment::Protect {
+const SEND_PLAINTEXT_ACCEPT_BOTH: Treatment = Treatment::Protect {
     outbound: false,
     inbound: false,
 };
 
 /// Splits each rule of `ours` according to how the `other` list treats its packets. Also returns
 /// the flows that `other` encrypts and `ours` does not cover.
-fn weave(ours: &[Rule], other: &[Rule]) -> (Vec<Line>, Vec<Selector>) {
+fn merge_lists(ours: &[Rule], other: &[Rule]) -> (Vec<ListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
-    let held_back = answers(other);
-    let mut lines = Vec::new();
+    let reverse = reverse_rules(other);
+    let mut entries = Vec::new();
     for rule in ours {
-        let line = |selector, other_encrypts| Line {
+        let entry = |selector, other_encrypts| ListEntry {
             rule: Rule {
                 selector,
                 action: rule.action,
             },
-            either: encrypts(rule) != other_encrypts,
+            accepts_both: encrypts(rule) != other_encrypts,
         };
         let mut parts = Vec::new();
         let mut complete = false;
-        for theirs in other.iter().chain(&held_back) {
+        for theirs in other.iter().chain(&reverse) {
             let Some(common) = rule.selector.intersection(&theirs.selector) else {
                 continue;
             };
             complete = common == rule.selector;
-            parts.push(line(common, encrypts(theirs)));
+            parts.push(entry(common, encrypts(theirs)));
             if complete {
                 break;
             }
         }
         if !complete {
-            parts.push(line(rule.selector.clone(), false));
+            parts.push(entry(rule.selector.clone(), false));
         }
         // Drop trailing parts that have the same treatment as the final part, which covers them.
         if let Some(rest) = parts.pop() {
-            while parts.last().is_some_and(|part| part.either == rest.either) {
+            while parts
+                .last()
+                .is_some_and(|part| part.accepts_both == rest.accepts_both)
+            {
                 parts.pop();
             }
             parts.push(rest);
         }
-        lines.append(&mut parts);
+        entries.append(&mut parts);
     }
-    let unnamed = other
+    let inbound_only = other
         .iter()
         .filter(|rule| encrypts(rule))
         .map(|rule| &rule.selector)
         .filter(|selector| !ours.iter().any(|rule| rule.selector.covers(selector)))
         .cloned()
         .collect();
-    (lines, unnamed)
+    (entries, inbound_only)
 }
 
 /// Returns the mirrored rules that the firewall implicitly adds for return traffic that has no rule
 /// of its own.
-fn answers(rules: &[Rule]) -> Vec<Rule> {
+fn reverse_rules(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()
         .map(|rule| Rule {
             selector: rule.selector.mirrored(),
             action: rule.action,
         })
-        .filter(|answer| !rules.iter().any(|rule| rule.selector == answer.selector))
+        .filter(|mirrored| !rules.iter().any(|rule| rule.selector == mirrored.selector))
         .collect()
 }
 

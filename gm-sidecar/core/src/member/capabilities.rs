@@ -5,7 +5,7 @@ use gikev2::wire::{EncryptionId, KeyWrapId, Proposal, ProtocolId, SequenceNumber
 
 /// Returns the SAg proposals for third-party key servers. They add transforms that getvpn key
 /// servers never select.
-pub(super) fn for_third_parties() -> Vec<Proposal> {
+pub(super) fn third_party_proposals() -> Vec<Proposal> {
     let mut proposals = proposals();
     for proposal in &mut proposals {
         proposal.transforms.push(match proposal.protocol {

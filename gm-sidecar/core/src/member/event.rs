@@ -25,7 +25,7 @@ pub enum RegistrationReason {
     /// This host was cloned or restored from a snapshot.
     Cloned,
     /// This host was suspended, so it may be a clone and its pseudotime is behind.
-    StoodStill,
+    Suspended,
     /// Packets or rekeys arrive for unknown SAs, which indicates a missed rekey.
     UnknownSpi,
     /// Most inbound packets are outside the time window, which indicates that the local pseudotime
@@ -61,7 +61,7 @@ impl RegistrationReason {
             Self::NewEpoch => "new_epoch",
             Self::RegistrationLost => "registration_lost",
             Self::Cloned => "cloned",
-            Self::StoodStill => "stood_still",
+            Self::Suspended => "stood_still",
             Self::UnknownSpi => "unknown_spi",
             Self::TimeSkew => "time_skew",
             Self::SenderIdExhausted => "sender_id_exhausted",
@@ -161,9 +161,9 @@ pub enum MemberEventKind {
         age: Duration,
     },
     /// A retransmission of the last rekey arrived.
-    RekeyRepeated,
+    DuplicateRekey,
     /// A rekey was rejected without changing any state.
-    RekeyRefused {
+    RekeyRejected {
         /// Stable label for the cause, from a fixed set.
         label: &'static str,
         cause: String,
@@ -182,11 +182,11 @@ pub enum MemberEventKind {
     VolumeNearlyUsed {
         spi: Spi,
         /// Number of inner bytes sealed.
-        octets: u64,
+        bytes: u64,
         /// The limit in inner bytes, or `None` if the key is nearing its packet limit instead.
         limit: Option<u64>,
         /// Whether the member switches to the staged next TEK immediately.
-        ahead: bool,
+        switches_early: bool,
     },
     /// The last key usable for sending has expired, so protected traffic is dropped.
     KeysExpired,

@@ -25,15 +25,15 @@ impl Selector {
 
     /// Returns the selector's address family.
     pub fn family(&self) -> Family {
-        Family::of(self.source.start())
+        Family::from_address(self.source.start())
     }
 
     /// Returns a selector for the packets that match both selectors, or `None` if they are
     /// disjoint.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let protocol = match (self.protocol, other.protocol) {
-            (Some(one), Some(another)) if one != another => return None,
-            (one, another) => one.or(another),
+            (Some(left), Some(right)) if left != right => return None,
+            (left, right) => left.or(right),
         };
         Some(Self {
             source: self.source.intersection(&other.source)?,
@@ -62,10 +62,10 @@ impl Selector {
 }
 
 fn common_ports(
-    one: &RangeInclusive<u16>,
-    another: &RangeInclusive<u16>,
+    left: &RangeInclusive<u16>,
+    right: &RangeInclusive<u16>,
 ) -> Option<RangeInclusive<u16>> {
-    let common = *one.start().max(another.start())..=*one.end().min(another.end());
+    let common = *left.start().max(right.start())..=*left.end().min(right.end());
     (!common.is_empty()).then_some(common)
 }
 
@@ -75,7 +75,10 @@ impl fmt::Display for Selector {
             Family::V4 => "IPv4",
             Family::V6 => "IPv6",
         };
-        let (source, destination) = (self.source.text(), self.destination.text());
+        let (source, destination) = (
+            self.source.display_string(),
+            self.destination.display_string(),
+        );
         if self.is_between_members() {
             write!(formatter, "{family} between members")?;
         } else {
@@ -121,7 +124,7 @@ mod tests {
             networks,
             ["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/31", "10.0.0.6/32"]
         );
-        assert_eq!(Family::V6.addresses().networks().len(), 1);
+        assert_eq!(Family::V6.address_range().networks().len(), 1);
     }
 
     #[test]
@@ -135,13 +138,13 @@ mod tests {
             AddressRange::new("10.0.0.2".parse().expect("address"), v4),
             None
         );
-        assert!(!Family::V4.addresses().contains(v6));
-        assert!(range("10.0.0.0", "224.0.0.0").touches_multicast());
-        assert!(!range("10.0.0.0", "223.255.255.255").touches_multicast());
+        assert!(!Family::V4.address_range().contains(v6));
+        assert!(range("10.0.0.0", "224.0.0.0").overlaps_multicast());
+        assert!(!range("10.0.0.0", "223.255.255.255").overlaps_multicast());
     }
 
     #[test]
-    fn selectors_share_the_packets_that_both_mean() {
+    fn intersection_matches_common_packets() {
         let between = |first: &str, last: &str| {
             let addresses = range(first, last);
             Selector::between(addresses, addresses)
@@ -152,11 +155,11 @@ mod tests {
         let mut high = between("10.0.9.0", "10.9.255.255");
         high.destination_ports = 400..=u16::MAX;
         let common = web.intersection(&high).expect("common packets");
-        let mut wanted = between("10.0.9.0", "10.0.255.255");
-        wanted.protocol = Some(6);
-        wanted.destination_ports = 400..=443;
-        assert_eq!(common, wanted);
-        assert_eq!(high.intersection(&web), Some(wanted));
+        let mut expected = between("10.0.9.0", "10.0.255.255");
+        expected.protocol = Some(6);
+        expected.destination_ports = 400..=443;
+        assert_eq!(common, expected);
+        assert_eq!(high.intersection(&web), Some(expected));
 
         high.protocol = Some(17);
         assert_eq!(web.intersection(&high), None, "protocols");

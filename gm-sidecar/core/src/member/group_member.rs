@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::wire::ExchangeType;
 use gikev2::{Entropy, Transmit};
 
@@ -16,25 +16,25 @@ use super::GroupReport;
 use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
-use super::skew::{Skew, SkewWatch};
+use super::skew::{Skew, SkewDetector};
 use super::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;
 use crate::spd::Selector;
 
 /// Offset of the Exchange Type field in the IKE header (RFC 7296 §3.1).
-const EXCHANGE_TYPE: usize = 18;
+const EXCHANGE_TYPE_OFFSET: usize = 18;
 
 /// A member of one or more groups.
 pub struct GroupMember {
     memberships: Vec<Membership>,
     failure_mode: FailureMode,
-    allow_clear: Vec<Selector>,
+    allow_plaintext: Vec<Selector>,
     /// Unsent leave messages of removed memberships.
-    farewells: VecDeque<Transmit>,
+    leave_messages: VecDeque<Transmit>,
     /// Whether the group list, the failure mode or `allow_plaintext` has changed.
     changed: bool,
-    skew: SkewWatch,
+    skew: SkewDetector,
     /// Whether the member gets rosters from the operator. Without them it ignores rules between
     /// members.
     has_roster: bool,
@@ -59,7 +59,7 @@ impl GroupMember {
     pub fn new(
         groups: Vec<GroupSettings>,
         failure_mode: FailureMode,
-        allow_clear: Vec<Selector>,
+        allow_plaintext: Vec<Selector>,
         now: Instant,
     ) -> Self {
         Self {
@@ -68,10 +68,10 @@ impl GroupMember {
                 .map(|settings| Membership::new(settings, now))
                 .collect(),
             failure_mode,
-            allow_clear,
-            farewells: VecDeque::new(),
+            allow_plaintext,
+            leave_messages: VecDeque::new(),
             changed: false,
-            skew: SkewWatch::default(),
+            skew: SkewDetector::default(),
             has_roster: false,
             open_until: None,
         }
@@ -106,7 +106,7 @@ impl GroupMember {
         &mut self,
         groups: Vec<GroupSettings>,
         failure_mode: FailureMode,
-        allow_clear: Vec<Selector>,
+        allow_plaintext: Vec<Selector>,
         now: Instant,
         entropy: &mut dyn Entropy,
     ) -> Reconfigured {
@@ -140,15 +140,16 @@ impl GroupMember {
         }
         for mut membership in old {
             membership.leave(now, entropy);
-            self.farewells
+            self.leave_messages
                 .extend(std::iter::from_fn(|| membership.poll_transmit()));
             result.removed.push(membership.group_id());
         }
         let reordered = !self.memberships.iter().map(Membership::group_id).eq(order);
-        self.changed |=
-            reordered || failure_mode != self.failure_mode || allow_clear != self.allow_clear;
+        self.changed |= reordered
+            || failure_mode != self.failure_mode
+            || allow_plaintext != self.allow_plaintext;
         self.failure_mode = failure_mode;
-        self.allow_clear = allow_clear;
+        self.allow_plaintext = allow_plaintext;
         result
     }
 
@@ -189,30 +190,30 @@ impl GroupMember {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let message = without_marker(local, remote, datagram);
-        let exchange = message.and_then(|message| message.get(EXCHANGE_TYPE));
+        let message = strip_non_esp_marker(local, remote, datagram);
+        let exchange = message.and_then(|message| message.get(EXCHANGE_TYPE_OFFSET));
         let rekey = match message {
-            Some(message) if gdoi::wire::is_message(message) => {
+            Some(message) if gdoi::wire::is_gdoi_message(message) => {
                 gdoi::wire::ExchangeType::GROUPKEY_PUSH.0
             }
             _ => ExchangeType::GSA_REKEY.0,
         };
         if exchange == Some(&rekey) {
             let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
-            let concerned = match self.memberships.iter().position(owns) {
+            let recipients = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
                 // No membership owns this Rekey SA. Pass the rekey to all, because it may use an
                 // SPI announced as a group's next.
                 None => &mut self.memberships[..],
             };
-            for membership in concerned {
+            for membership in recipients {
                 membership.handle_rekey(now, local, remote, datagram, entropy);
             }
             return;
         }
         if exchange == Some(&ExchangeType::GETVPN_PSEUDOTIME.0) {
             for membership in &mut self.memberships {
-                membership.handle_time_answer(now, local, remote, datagram);
+                membership.handle_time_response(now, local, remote, datagram);
                 membership.handle_check_response(now, local, remote, datagram, entropy);
             }
             return;
@@ -235,14 +236,14 @@ impl GroupMember {
         if self
             .memberships
             .iter()
-            .any(|membership| membership.knew(spi))
+            .any(|membership| membership.is_known_spi(spi))
         {
             // The SPI belongs to a retired key. Either the sender missed a rekey, or the pseudotime
             // of the key servers and of newly registered members is behind. A pseudotime query lets
             // the key servers detect the latter.
-            if self.skew.may_ask() {
+            if self.skew.try_start_query() {
                 for membership in &mut self.memberships {
-                    membership.doubt_time(now, entropy);
+                    membership.resync_pseudotime(now, entropy);
                 }
             }
             return;
@@ -265,7 +266,7 @@ impl GroupMember {
     /// stops using all keys and re-registers with each group to get fresh Sender-IDs. Protected
     /// traffic never falls back to plaintext.
     pub fn handle_clone(&mut self, now: Instant) {
-        self.farewells.clear();
+        self.leave_messages.clear();
         for membership in &mut self.memberships {
             membership.handle_clone(now);
         }
@@ -275,9 +276,9 @@ impl GroupMember {
     ///
     /// Re-registers with each group to get fresh Sender-IDs and the correct pseudotime. Traffic
     /// continues meanwhile.
-    pub fn handle_standstill(&mut self, now: Instant) {
+    pub fn handle_suspension(&mut self, now: Instant) {
         for membership in &mut self.memberships {
-            membership.handle_standstill(now);
+            membership.handle_suspension(now);
         }
     }
 
@@ -289,24 +290,24 @@ impl GroupMember {
     pub fn observe_packets(
         &mut self,
         now: Instant,
-        refused: u64,
+        rejected: u64,
         accepted: u64,
         entropy: &mut dyn Entropy,
     ) {
-        let skew = self.skew.look(refused, accepted);
+        let skew = self.skew.sample(rejected, accepted);
         if skew == Skew::None {
             return;
         }
         for membership in &mut self.memberships {
-            membership.doubt_time(now, entropy);
-            if skew == Skew::Most {
+            membership.resync_pseudotime(now, entropy);
+            if skew == Skew::Majority {
                 membership.handle_time_skew(now, entropy);
             }
         }
     }
 
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
-        self.farewells.pop_front().or_else(|| {
+        self.leave_messages.pop_front().or_else(|| {
             self.memberships
                 .iter_mut()
                 .find_map(Membership::poll_transmit)
@@ -360,20 +361,20 @@ impl GroupMember {
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
         let local = bypass.map(|selector| PlanEntry {
             origin: Origin::Local,
-            treatment: Treatment::Clear,
+            treatment: Treatment::Plaintext,
             selector: selector.clone(),
         });
         // Skip groups in fail-close. All traffic is already dropped for them, and their blocking
         // entries would override `allow_plaintext`.
         let open = all().filter(|membership| !membership.is_closed(self.current_failure_mode()));
-        let received = all().flat_map(|membership| &membership.list.unnamed);
+        let received = all().flat_map(|membership| &membership.list.inbound_only);
         let entries = local.chain(open.flat_map(Membership::plan));
         TrafficPlan {
             closed: self.is_closed(),
             exposed: self.is_exposed(),
-            allow_clear: self.allow_clear.clone(),
+            allow_plaintext: self.allow_plaintext.clone(),
             entries: entries.filter(|it| self.applies(&it.selector)).collect(),
-            received: received.filter(|it| self.applies(it)).cloned().collect(),
+            inbound_only: received.filter(|it| self.applies(it)).cloned().collect(),
         }
     }
 
@@ -384,7 +385,7 @@ impl GroupMember {
             let bypass = &membership.settings.bypass;
             plane.local_bypass.extend_from_slice(bypass);
             let mut policy = membership.data_plane_group();
-            for rules in std::iter::once(&mut policy.rules).chain(&mut policy.other_list) {
+            for rules in std::iter::once(&mut policy.rules).chain(&mut policy.transition_rules) {
                 rules.retain(|rule| self.applies(&rule.selector));
             }
             plane.groups.push(policy);

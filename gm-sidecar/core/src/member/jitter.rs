@@ -6,11 +6,11 @@ use std::time::Duration;
 use gikev2::Entropy;
 
 /// Returns a uniformly random duration between zero and `max`.
-pub fn up_to(most: Duration, entropy: &mut dyn Entropy) -> Duration {
+pub fn up_to(max: Duration, entropy: &mut dyn Entropy) -> Duration {
     let mut random = [0; 4];
     entropy.fill(&mut random);
     let fraction = u64::from(u32::from_be_bytes(random));
-    let nanoseconds = u64::try_from(most.as_nanos()).unwrap_or(u64::MAX);
+    let nanoseconds = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
     let product = u128::from(nanoseconds) * u128::from(fraction) / u128::from(u32::MAX);
     Duration::from_nanos(u64::try_from(product).unwrap_or(u64::MAX))
 }
@@ -19,31 +19,31 @@ pub fn up_to(most: Duration, entropy: &mut dyn Entropy) -> Duration {
 /// value.
 #[derive(Debug, Clone)]
 pub struct BackOff {
-    first: Duration,
-    most: Duration,
+    initial: Duration,
+    max: Duration,
     next: Duration,
 }
 
 impl BackOff {
     /// Creates a backoff whose nominal delay grows from `initial` to `max`.
-    pub fn new(first: Duration, most: Duration) -> Self {
+    pub fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first,
-            most,
-            next: first,
+            initial,
+            max,
+            next: initial,
         }
     }
 
     /// Returns the next jittered delay and doubles the nominal delay.
-    pub fn wait(&mut self, entropy: &mut dyn Entropy) -> Duration {
+    pub fn next_delay(&mut self, entropy: &mut dyn Entropy) -> Duration {
         let wait = self.next / 2 + up_to(self.next, entropy);
-        self.next = self.next.saturating_mul(2).min(self.most);
+        self.next = self.next.saturating_mul(2).min(self.max);
         wait
     }
 
     /// Resets the backoff to its initial delay.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.next = self.initial;
     }
 }
 
@@ -54,12 +54,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_the_maximum_and_are_spread() {
+    fn backoff_doubles_up_to_max_with_jitter() {
         let mut low = BackOff::new(Duration::from_secs(1), Duration::from_secs(3));
         let mut high = low.clone();
         let waits = |back_off: &mut BackOff, fill| -> Vec<u128> {
             (0..4)
-                .map(|_| back_off.wait(&mut constant_entropy(fill)).as_millis())
+                .map(|_| back_off.next_delay(&mut constant_entropy(fill)).as_millis())
                 .collect()
         };
         assert_eq!(waits(&mut low, 0x00), [500, 1000, 1500, 1500]);

@@ -13,7 +13,7 @@ pub(super) struct KeyServerList {
     /// The key servers in the order of the current round.
     servers: Vec<SocketAddr>,
     /// The key servers that did not respond in the current round.
-    silent: Vec<SocketAddr>,
+    unresponsive: Vec<SocketAddr>,
     position: usize,
     rounds: u32,
 }
@@ -24,7 +24,7 @@ impl KeyServerList {
         Self {
             preferred: servers.clone(),
             servers,
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
             position: 0,
             rounds: 0,
         }
@@ -36,22 +36,24 @@ impl KeyServerList {
     }
 
     /// Returns the number of failed rounds since the last [`KeyServerList::restart`].
-    pub(super) fn rounds(&self) -> u32 {
+    pub(super) fn failed_rounds(&self) -> u32 {
         self.rounds
     }
 
     /// Advances to the next key server. Returns `false` if the round is complete and the list wraps
     /// around. `responded` indicates whether the current key server responded.
-    pub(super) fn advance(&mut self, answered: bool) -> bool {
-        self.silent.extend(self.current().filter(|_| !answered));
+    pub(super) fn advance(&mut self, responded: bool) -> bool {
+        self.unresponsive
+            .extend(self.current().filter(|_| !responded));
         self.position += 1;
         if self.position < self.servers.len() {
             return true;
         }
         let rounds = self.rounds.saturating_add(1);
-        let silent = std::mem::take(&mut self.silent);
+        let unresponsive = std::mem::take(&mut self.unresponsive);
         self.restart();
-        self.servers.sort_by_key(|server| silent.contains(server));
+        self.servers
+            .sort_by_key(|server| unresponsive.contains(server));
         self.rounds = rounds;
         false
     }
@@ -67,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_asked_in_order_and_rounds_are_counted() {
+    fn tries_servers_in_order_and_counts_rounds() {
         let servers: Vec<SocketAddr> = ["10.0.0.1:848", "10.0.0.2:848"]
             .map(|text| text.parse().expect("address"))
             .to_vec();
@@ -76,23 +78,29 @@ mod tests {
         assert!(list.advance(true));
         assert_eq!(list.current(), Some(servers[1]));
         assert!(!list.advance(true));
-        assert_eq!((list.current(), list.rounds()), (Some(servers[0]), 1));
+        assert_eq!(
+            (list.current(), list.failed_rounds()),
+            (Some(servers[0]), 1)
+        );
         list.advance(true);
         list.restart();
-        assert_eq!((list.current(), list.rounds()), (Some(servers[0]), 0));
+        assert_eq!(
+            (list.current(), list.failed_rounds()),
+            (Some(servers[0]), 0)
+        );
     }
 
     #[test]
-    fn whoever_was_silent_is_asked_last_in_the_next_round() {
+    fn unresponsive_servers_go_last_in_next_round() {
         let servers: Vec<SocketAddr> = (1..=4)
             .map(|last| SocketAddr::from(([10, 0, 0, last], 848)))
             .collect();
         let mut list = KeyServerList::new(servers.clone());
-        let mut round = |answers: [bool; 4]| {
-            answers.map(|answered| {
-                let asked = list.current().expect("a key server");
-                list.advance(answered);
-                servers.iter().position(|server| *server == asked)
+        let mut round = |responses: [bool; 4]| {
+            responses.map(|responded| {
+                let tried = list.current().expect("a key server");
+                list.advance(responded);
+                servers.iter().position(|server| *server == tried)
             })
         };
         assert_eq!(round([false, true, false, true]), [0, 1, 2, 3].map(Some));

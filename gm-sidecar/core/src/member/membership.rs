@@ -30,22 +30,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker};
+use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker};
 use gikev2::wire::{GroupSecurityAssociation, Identification};
 use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
-use protocol::{Position, Receiver};
+use protocol::{Receiver, RekeyPosition};
 use registration_check::RegistrationCheck;
 use session::Session;
-use time_check::TimeQuestion;
+use time_check::TimeQuery;
 
-use super::active_list::ListInForce;
+use super::active_list::ActiveList;
 use super::event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 use super::jitter::{self, BackOff};
 use super::key_servers::KeyServerList;
 use super::policy::GroupPolicy;
-use super::pseudotime::Estimate;
+use super::pseudotime::PseudotimeEstimate;
 use super::settings::GroupSettings;
 use super::traffic_keys::{TrafficKeys, soft_limit};
 use super::traffic_plan::PlanEntry;
@@ -59,23 +59,23 @@ pub struct Membership {
     session: Option<Session>,
     /// The key server for which the caller must supply a local address before the attempt can
     /// start.
-    wanted: Option<SocketAddr>,
+    pending_connect: Option<SocketAddr>,
     /// Time and reason of the next registration attempt.
     next_attempt: Option<(Instant, RegistrationReason)>,
     reason: RegistrationReason,
-    unknown_spi: UnknownSpiGate,
+    unknown_spi: UnknownSpiLimiter,
     policy: GroupPolicy,
     /// The currently active access list, which may lag behind `policy` during a transition.
-    pub(super) list: ListInForce,
+    pub(super) list: ActiveList,
     pub(super) keys: TrafficKeys,
     receiver: Option<Receiver>,
     /// Soft expiry of the KEK, at which the member re-registers.
-    rekey_soft: Option<Instant>,
+    kek_soft_expiry: Option<Instant>,
     rekey_group: Option<SocketAddr>,
     keep_alive: Option<KeepAlive>,
-    pseudotime: Estimate,
-    time_question: Option<TimeQuestion>,
-    registered: Option<Registered>,
+    pseudotime: PseudotimeEstimate,
+    time_query: Option<TimeQuery>,
+    registered: Option<RegistrationInfo>,
     registration_check: RegistrationCheck,
     /// Whether a key server reported the registration as invalid and the member has not
     /// re-registered since.
@@ -93,14 +93,14 @@ pub struct Membership {
     excluded: bool,
     /// Whether the group was recreated, so that the local keys and policy belong to its previous
     /// incarnation.
-    made_anew: bool,
+    group_recreated: bool,
     /// Whether the group was added while traffic was already flowing. Such a group does not fail
     /// closed while its policy is unknown.
     pub(super) added_later: bool,
     /// SPIs of the exhausted TEKs reported in the current registration attempt.
-    telling: Vec<Spi>,
+    reported_teks: Vec<Spi>,
     /// Position in the rekey sequence when the current registration attempt started.
-    asked_at: Option<Position>,
+    position_at_attempt: Option<RekeyPosition>,
     could_send: bool,
     changed: bool,
     statistics: Statistics,
@@ -109,18 +109,18 @@ pub struct Membership {
 }
 
 /// Details of the last successful registration.
-struct Registered {
+struct RegistrationInfo {
     key_server: SocketAddr,
     /// The local address on which the key server's response arrived.
     local: SocketAddr,
     /// A changed local address and the number of consecutive checks that observed it.
-    other_address: Option<(IpAddr, u8)>,
+    changed_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,
     at: Instant,
 }
 
-impl Registered {
+impl RegistrationInfo {
     /// Returns the local and the remote address for a message to `key_server` outside of an IKE SA.
     fn path_to(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
         if self.local.port() == NAT_TRAVERSAL_PORT {
@@ -135,8 +135,8 @@ struct Statistics {
     registrations: u64,
     failed_attempts: u64,
     rekeys_accepted: u64,
-    rekeys_repeated: u64,
-    rekeys_refused: BTreeMap<String, u64>,
+    duplicate_rekeys: u64,
+    rekeys_rejected: BTreeMap<String, u64>,
     /// Message ID and arrival time of the last accepted rekey.
     last_rekey: Option<(u32, Instant)>,
     last_error: Option<String>,
@@ -145,7 +145,7 @@ struct Statistics {
 
 /// Rate limiter for registrations triggered by unknown SPIs, which an attacker can forge.
 #[derive(Debug)]
-struct UnknownSpiGate {
+struct UnknownSpiLimiter {
     interval: Duration,
     not_before: Option<Instant>,
 }
@@ -156,24 +156,24 @@ impl Membership {
         let timing = settings.timing;
         Self {
             servers: KeyServerList::new(settings.key_servers.clone()),
-            back_off: BackOff::new(timing.retry_first, timing.retry_most),
+            back_off: BackOff::new(timing.retry_initial, timing.retry_max),
             session: None,
-            wanted: None,
+            pending_connect: None,
             next_attempt: Some((now, RegistrationReason::First)),
             reason: RegistrationReason::First,
-            unknown_spi: UnknownSpiGate {
+            unknown_spi: UnknownSpiLimiter {
                 interval: timing.unknown_spi_interval,
                 not_before: None,
             },
             policy: GroupPolicy::default(),
-            list: ListInForce::default(),
+            list: ActiveList::default(),
             keys: TrafficKeys::default(),
             receiver: None,
-            rekey_soft: None,
+            kek_soft_expiry: None,
             rekey_group: None,
             keep_alive: None,
-            pseudotime: Estimate::default(),
-            time_question: None,
+            pseudotime: PseudotimeEstimate::default(),
+            time_query: None,
             registered: None,
             registration_check: RegistrationCheck::default(),
             registration_lost: false,
@@ -181,10 +181,10 @@ impl Membership {
             reset_activation: None,
             awaited_activation: None,
             excluded: false,
-            made_anew: false,
+            group_recreated: false,
             added_later: false,
-            telling: Vec::new(),
-            asked_at: None,
+            reported_teks: Vec::new(),
+            position_at_attempt: None,
             could_send: false,
             changed: true,
             statistics: Statistics::default(),
@@ -222,8 +222,8 @@ impl Membership {
     }
 
     /// Returns whether `spi` belongs to a current or recently removed SA of the group.
-    pub fn knew(&self, spi: Spi) -> bool {
-        self.keys.contains(spi) || self.keys.remembers(spi)
+    pub fn is_known_spi(&self, spi: Spi) -> bool {
+        self.keys.contains(spi) || self.keys.is_expired_spi(spi)
     }
 
     /// Returns whether all traffic must be dropped (fail-close) because the group's policy is not
@@ -243,18 +243,18 @@ impl Membership {
         if let Some(session) = &mut self.session {
             session.initiator.handle_timeout(now, entropy);
         }
-        self.handle_session(now, entropy);
+        self.drain_session(now, entropy);
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
         if self.keys.expire(now) || self.list.due.is_some_and(|at| at <= now) {
-            self.settle(now);
+            self.refresh_keys_and_rules(now);
         }
-        self.notice_lost_keys(now, entropy);
-        self.keep_path_open(now);
+        self.check_key_expiry(now, entropy);
+        self.send_keep_alives(now);
         self.probe_key_server(now, entropy);
-        self.check_question(now, entropy);
-        self.check_registered(now, entropy);
+        self.retry_time_query(now, entropy);
+        self.send_registration_check(now, entropy);
         self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
         if !self.is_registering() {
             // Skip the soft limits while an attempt is scheduled, so that they do not override its
@@ -272,16 +272,16 @@ impl Membership {
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let named = |at: Option<Instant>, reason| Some((at?, reason));
         let session = self.session.as_ref();
-        let question = self.time_question.as_ref().map(TimeQuestion::due);
+        let query = self.time_query.as_ref().map(TimeQuery::deadline);
         let always = [
             session.and_then(|session| session.initiator.poll_timeout()),
-            named(session.and_then(|session| session.probe), "liveness"),
+            named(session.and_then(|session| session.next_probe), "liveness"),
             self.receiver.as_ref().and_then(Receiver::poll_timeout),
             named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
-            named(question, "pseudotime query"),
+            named(query, "pseudotime query"),
             named(self.registration_check.due, "registration check"),
             named(self.awaited_activation, "activation of the first keys"),
-            named(self.keys.next_end(), "end of a traffic key"),
+            named(self.keys.next_expiry(), "end of a traffic key"),
             named(self.list.due, "change of the access list"),
         ];
         let registration = match self.next_attempt {
@@ -289,7 +289,7 @@ impl Membership {
             Some((at, reason)) => [Some((at, reason.label())), None],
             None => [
                 named(self.keys.soft_expiry(), "traffic key without successor"),
-                named(self.rekey_soft, "rekey key without successor"),
+                named(self.kek_soft_expiry, "rekey key without successor"),
             ],
         };
         let all = always.into_iter().chain(registration).flatten();
@@ -323,14 +323,14 @@ impl Membership {
         if fresh {
             self.keys.clear();
             self.policy = GroupPolicy::default();
-            self.list = ListInForce::default();
+            self.list = ActiveList::default();
             self.receiver = None;
-            self.rekey_soft = None;
+            self.kek_soft_expiry = None;
             self.registered = None;
             self.added_later = false;
             self.session = None;
-            self.wanted = None;
-            self.settle(now);
+            self.pending_connect = None;
+            self.refresh_keys_and_rules(now);
         }
         self.servers.restart();
         self.back_off.reset();
@@ -342,9 +342,9 @@ impl Membership {
     pub fn leave(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let group = self.group_identification();
         let ike_sa = self.session.as_mut().and_then(Session::ike_sa);
-        let asked = ike_sa.is_some_and(|ike_sa| ike_sa.leave(now, &group, false, entropy));
-        self.handle_session(now, entropy);
-        asked
+        let sent = ike_sa.is_some_and(|ike_sa| ike_sa.leave(now, &group, false, entropy));
+        self.drain_session(now, entropy);
+        sent
     }
 
     /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
@@ -358,7 +358,7 @@ impl Membership {
             group_id: self.settings.group_id,
             direction: self.policy.direction(self.settings.direction),
             rules: self.list.rules(),
-            other_list: self.list.other.clone(),
+            transition_rules: self.list.transition_rules.clone(),
             pseudotime: self.pseudotime.get(),
         }
     }
@@ -367,22 +367,22 @@ impl Membership {
     pub(super) fn plan(&self) -> impl Iterator<Item = PlanEntry> {
         let direction = self.settings.direction;
         let encrypts = self.policy.direction(direction) == data_plane::Direction::Both;
-        let refuses_clear = self.policy.refuses_clear(direction);
-        self.list.plan(self.group_id(), encrypts, refuses_clear)
+        let rejects_plaintext = self.policy.rejects_plaintext(direction);
+        self.list.plan(self.group_id(), encrypts, rejects_plaintext)
     }
 
-    fn receiver_expires(&self) -> Option<Instant> {
+    fn rekey_sa_expiry(&self) -> Option<Instant> {
         self.receiver.as_ref().and_then(Receiver::expires)
     }
 
     /// Schedules a re-registration before the current Rekey SA expires.
-    fn note_rekey_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let expires = self.receiver_expires();
-        self.rekey_soft = expires.and_then(|at| soft_limit(now, at, Duration::ZERO, entropy));
+    fn schedule_kek_refresh(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let expires = self.rekey_sa_expiry();
+        self.kek_soft_expiry = expires.and_then(|at| soft_limit(now, at, Duration::ZERO, entropy));
     }
 
     /// Updates the multicast rekey address from the Rekey SA policy in `gsa`.
-    fn note_rekey_group(&mut self, gsa: &GroupSecurityAssociation) {
+    fn update_rekey_group(&mut self, gsa: &GroupSecurityAssociation) {
         let Some(policy) = gsa.rekey() else { return };
         let destination = &policy.destination;
         let address = destination.addresses.start();
@@ -396,17 +396,17 @@ impl Membership {
         self.transmits.push_back(Transmit {
             local,
             remote,
-            payload: with_marker(local, remote, message),
+            payload: add_non_esp_marker(local, remote, message),
         });
     }
 
-    fn note_exclusion(&mut self) {
+    fn mark_excluded(&mut self) {
         self.changed |= !self.excluded;
         self.excluded = true;
     }
 
     fn is_registering(&self) -> bool {
-        self.wanted.is_some() || self.session.as_ref().is_some_and(|it| it.registering)
+        self.pending_connect.is_some() || self.session.as_ref().is_some_and(|it| it.registering)
     }
 
     fn request_registration(&mut self, now: Instant, reason: RegistrationReason, delay: Duration) {
@@ -423,17 +423,17 @@ impl Membership {
     }
 
     /// Recomputes the key schedule and the active access list after a change.
-    fn settle(&mut self, now: Instant) {
-        self.keys.settle(self.policy.deactivation_delay);
+    fn refresh_keys_and_rules(&mut self, now: Instant) {
+        self.keys.update_schedule(self.policy.deactivation_delay);
         self.keys.expire(now);
-        let since = |association, family| self.keys.in_use_since(association, family);
-        self.list.settle(&self.policy.rules, now, since);
+        let since = |association, family| self.keys.active_since(association, family);
+        self.list.update(&self.policy.rules, now, since);
         // Record the active key now, because no timer may fire before it expires.
         self.could_send |= self.keys.has_active(now);
         self.changed = true;
     }
 
-    fn notice_lost_keys(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    fn check_key_expiry(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let can_send = self.keys.has_active(now);
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
@@ -441,7 +441,7 @@ impl Membership {
                 // The keys arrived too close to their expiry for a soft-expiry registration to be
                 // scheduled.
                 let timing = self.settings.timing;
-                let delay = timing.retry_first + jitter::up_to(timing.jitter, entropy);
+                let delay = timing.retry_initial + jitter::up_to(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);
             }
         }

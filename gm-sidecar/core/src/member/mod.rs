@@ -28,6 +28,6 @@ pub use crds::member_report::{GroupReport, KeyPhase, OffenderReport, TrafficKeyR
 pub use event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 pub use group_member::{GroupMember, Reconfigured};
 pub use membership::Membership;
-pub use settings::{GdoiNames, GroupSettings, Protocol, Timing};
-pub use traffic_keys::Sealed;
+pub use settings::{GdoiIdentities, GroupSettings, Protocol, Timing};
+pub use traffic_keys::SealedTotals;
 pub use traffic_plan::TrafficPlan;

@@ -20,10 +20,10 @@ pub(super) struct GroupPolicy {
     pub(super) rules: Vec<Rule>,
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
-    pub(super) listed: bool,
+    pub(super) has_access_list: bool,
     /// Traffic selectors of SAs that arrived without an association number. The index serves as the
     /// number.
-    numbered: Vec<(TrafficSelector, TrafficSelector)>,
+    implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
     /// Whether members also accept plaintext, because the group is migrating.
@@ -39,9 +39,9 @@ pub(super) struct GroupPolicy {
 impl GroupPolicy {
     /// Builds a new policy from a registration's complete GSA. Keeps only the implicit association
     /// numbers, which existing keys refer to.
-    pub(super) fn restated(&self, gsa: &GroupSecurityAssociation) -> Self {
+    pub(super) fn rebuild(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
-            numbered: self.numbered.clone(),
+            implicit_associations: self.implicit_associations.clone(),
             ..Self::default()
         };
         policy.update(gsa);
@@ -51,22 +51,22 @@ impl GroupPolicy {
     /// Merges `gsa` into the policy. Settings that `gsa` omits keep their values, except for the
     /// delays of a group without an access list.
     pub(super) fn update(&mut self, gsa: &GroupSecurityAssociation) {
-        self.number(gsa);
+        self.assign_association_numbers(gsa);
         let group_wide = gsa.group_wide.as_ref();
         let list = group_wide.and_then(|policy| policy.access_list.as_ref());
         if let Some(list) = list {
-            self.rules = list.entries.iter().filter_map(rule).collect();
-            let marker = AddressRange::network(crds::policy::ACCEPT_UNENCRYPTED);
+            self.rules = list.entries.iter().filter_map(rule_from_entry).collect();
+            let marker = AddressRange::from_network(crds::policy::ACCEPT_UNENCRYPTED);
             let is_marker = |it: &mut Rule| {
                 it.action == Action::Clear && it.selector == Selector::between(marker, marker)
             };
             self.accepts_unencrypted = self.rules.extract_if(.., is_marker).count() > 0;
             allow_hellos(&mut self.rules);
-            self.listed = true;
-        } else if !self.listed {
-            self.add_rules_of_policies(gsa);
+            self.has_access_list = true;
+        } else if !self.has_access_list {
+            self.add_rules_from_selectors(gsa);
         }
-        if !self.listed {
+        if !self.has_access_list {
             // Omitted delays are reset (RFC 9838 §4.4.3.1.1). The getvpn key server always includes
             // them.
             self.activation_delay = Duration::ZERO;
@@ -91,11 +91,11 @@ impl GroupPolicy {
         }
     }
 
-    fn number(&mut self, gsa: &GroupSecurityAssociation) {
+    fn assign_association_numbers(&mut self, gsa: &GroupSecurityAssociation) {
         for policy in gsa.data() {
             let selectors = (policy.source, policy.destination);
-            if policy.association.is_none() && !self.numbered.contains(&selectors) {
-                self.numbered.push(selectors);
+            if policy.association.is_none() && !self.implicit_associations.contains(&selectors) {
+                self.implicit_associations.push(selectors);
             }
         }
     }
@@ -104,12 +104,12 @@ impl GroupPolicy {
     ///
     /// Does nothing if either policy has an explicit access list. Such a list can also exempt
     /// flows, so it must be applied entirely or not at all.
-    pub(super) fn hold_back(&mut self, refused: &GroupSecurityAssociation) {
-        let group_wide = refused.group_wide.as_ref();
-        let listed = group_wide.is_some_and(|policy| policy.access_list.is_some());
-        if !self.listed && !listed {
-            self.number(refused);
-            self.add_rules_of_policies(refused);
+    pub(super) fn block_rejected_flows(&mut self, rejected: &GroupSecurityAssociation) {
+        let group_wide = rejected.group_wide.as_ref();
+        let has_access_list = group_wide.is_some_and(|policy| policy.access_list.is_some());
+        if !self.has_access_list && !has_access_list {
+            self.assign_association_numbers(rejected);
+            self.add_rules_from_selectors(rejected);
             if group_wide.is_some_and(|policy| policy.direction == Some(WireDirection::Both)) {
                 self.receive_only = false;
             }
@@ -126,8 +126,11 @@ impl GroupPolicy {
     ) -> Vec<(u16, &'a DataSaPolicy)> {
         let number = |policy: &DataSaPolicy| {
             let selectors = (policy.source, policy.destination);
-            let place = self.numbered.iter().position(|known| *known == selectors);
-            u16::try_from(place.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
+            let index = self
+                .implicit_associations
+                .iter()
+                .position(|known| *known == selectors);
+            u16::try_from(index.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
         };
         gsa.data()
             .map(|policy| (policy.association.unwrap_or_else(|| number(policy)), policy))
@@ -136,7 +139,7 @@ impl GroupPolicy {
 
     /// Adds a protect rule for the selectors of each data SA. Without a rule, the SA's traffic
     /// would leave unencrypted.
-    fn add_rules_of_policies(&mut self, gsa: &GroupSecurityAssociation) {
+    fn add_rules_from_selectors(&mut self, gsa: &GroupSecurityAssociation) {
         for (association, policy) in self.associations(gsa) {
             let protocol = match (policy.source.protocol, policy.destination.protocol) {
                 (0, destination) => destination,
@@ -169,7 +172,7 @@ impl GroupPolicy {
     }
 
     /// Returns whether this member rejects plaintext packets of protected flows.
-    pub(super) fn refuses_clear(&self, direction: MemberDirection) -> bool {
+    pub(super) fn rejects_plaintext(&self, direction: MemberDirection) -> bool {
         self.direction(direction) == Direction::Both
             && direction != MemberDirection::InboundOptional
             && !(direction == MemberDirection::Inherit && self.accepts_unencrypted)
@@ -185,13 +188,13 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
         Action::Protect { association } => Some(association),
         Action::Clear => None,
     };
-    let names = |rules: &[Rule], association: u16| {
+    let references = |rules: &[Rule], association: u16| {
         rules.iter().any(|rule| number(rule) == Some(association))
     };
     let mut replaced: Vec<(u16, u16)> = Vec::new();
     for rule in before {
         let Some(old) = number(rule) else { continue };
-        if names(after, old) || replaced.iter().any(|(known, _)| *known == old) {
+        if references(after, old) || replaced.iter().any(|(known, _)| *known == old) {
             continue;
         }
         let flow = &rule.selector;
@@ -200,7 +203,9 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
             .filter(|other| flow.source.overlaps(&other.selector.source))
             .filter(|other| flow.destination.overlaps(&other.selector.destination))
             .filter_map(number)
-            .find(|new| !names(before, *new) && replaced.iter().all(|(_, taken)| taken != new));
+            .find(|new| {
+                !references(before, *new) && replaced.iter().all(|(_, taken)| taken != new)
+            });
         replaced.extend(successor.map(|new| (old, new)));
     }
     replaced
@@ -228,7 +233,7 @@ fn allow_hellos(rules: &mut Vec<Rule>) {
     }
 }
 
-fn rule(entry: &AccessEntry) -> Option<Rule> {
+fn rule_from_entry(entry: &AccessEntry) -> Option<Rule> {
     let action = match entry.action {
         AccessAction::Deny => Action::Clear,
         AccessAction::Permit { association } => Action::Protect { association },
@@ -275,7 +280,7 @@ mod tests {
     use gikev2::wire::{SaPolicy, Spi};
 
     #[test]
-    fn types_of_icmp_are_not_taken_for_ports() {
+    fn icmp_types_are_not_treated_as_ports() {
         let side = |protocol, start, end| TrafficSelector {
             protocol,
             ports: PortRange { start, end },

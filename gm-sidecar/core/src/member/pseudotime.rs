@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use crate::data_plane::Pseudotime;
 
 /// Maximum message age that counts as normal network delay.
-const ON_THE_WAY: Duration = Duration::from_millis(250);
+const MAX_TRANSIT_DELAY: Duration = Duration::from_millis(250);
 
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,19 +44,19 @@ impl Correction {
 
 /// The local estimate of a group's pseudotime. Empty until the first timestamp arrives.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Estimate {
-    known: Option<Pseudotime>,
+pub(super) struct PseudotimeEstimate {
+    current: Option<Pseudotime>,
 }
 
-impl Estimate {
+impl PseudotimeEstimate {
     /// Returns the current estimate, if any.
     pub(super) fn get(&self) -> Option<Pseudotime> {
-        self.known
+        self.current
     }
 
     /// Sets the estimate to the pseudotime received in a registration.
     pub(super) fn set(&mut self, now: Instant, milliseconds: u64) {
-        self.known = Some(Pseudotime {
+        self.current = Some(Pseudotime {
             at: now,
             milliseconds,
         });
@@ -65,7 +65,7 @@ impl Estimate {
     /// Advances the estimate if a rekey's timestamp is ahead of it. Returns the age of the rekey
     /// according to the estimate.
     pub(super) fn advance(&mut self, now: Instant, milliseconds: u64) -> Duration {
-        let ours = self.known.map(|estimate| estimate.milliseconds_at(now));
+        let ours = self.current.map(|estimate| estimate.milliseconds_at(now));
         match ours.and_then(|ours| ours.checked_sub(milliseconds)) {
             Some(behind) => Duration::from_millis(behind),
             None => {
@@ -79,73 +79,73 @@ impl Estimate {
     /// estimate is unchanged.
     pub(super) fn correct(
         &mut self,
-        asked: Instant,
+        sent_at: Instant,
         now: Instant,
         milliseconds: u64,
     ) -> Option<Correction> {
-        let took = now.saturating_duration_since(asked);
-        let ours = self.known?.milliseconds_at(now);
+        let rtt = now.saturating_duration_since(sent_at);
+        let ours = self.current?.milliseconds_at(now);
         // The response was generated at an unknown point during the round trip, so assume the
         // midpoint.
-        let half = u64::try_from(took.as_millis() / 2).ok()?;
-        let theirs = milliseconds.saturating_add(half);
-        if took > PATIENCE || ours.abs_diff(theirs) <= half {
+        let half_rtt = u64::try_from(rtt.as_millis() / 2).ok()?;
+        let theirs = milliseconds.saturating_add(half_rtt);
+        if rtt > TIME_QUERY_TIMEOUT || ours.abs_diff(theirs) <= half_rtt {
             return None;
         }
         self.set(now, theirs);
-        let apart = Duration::from_millis(ours.abs_diff(theirs));
+        let offset = Duration::from_millis(ours.abs_diff(theirs));
         Some(if ours > theirs {
-            Correction::Later(apart)
+            Correction::Later(offset)
         } else {
-            Correction::Earlier(apart)
+            Correction::Earlier(offset)
         })
     }
 }
 
 /// Returns whether a message's apparent `age` is large enough to warrant a pseudotime query.
-pub(super) fn is_doubtful(age: Duration) -> bool {
-    age > ON_THE_WAY
+pub(super) fn exceeds_transit_delay(age: Duration) -> bool {
+    age > MAX_TRANSIT_DELAY
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(estimate: &Estimate, now: Instant) -> Option<u64> {
+    fn estimate_at(estimate: &PseudotimeEstimate, now: Instant) -> Option<u64> {
         estimate.get().map(|value| value.milliseconds_at(now))
     }
 
     #[test]
-    fn rekeys_move_the_estimate_forward_only_and_tell_their_age() {
+    fn rekey_only_advances_estimate_and_returns_age() {
         let start = Instant::now();
-        let mut estimate = Estimate::default();
+        let mut estimate = PseudotimeEstimate::default();
         assert_eq!(estimate.advance(start, 5_000), Duration::ZERO);
         let later = start + Duration::from_secs(10);
         // The estimate has reached 15,000 ms.
         assert_eq!(estimate.advance(later, 12_000), Duration::from_secs(3));
-        assert_eq!(at(&estimate, later), Some(15_000));
+        assert_eq!(estimate_at(&estimate, later), Some(15_000));
         assert_eq!(estimate.advance(later, 15_500), Duration::ZERO);
-        assert_eq!(at(&estimate, later), Some(15_500));
+        assert_eq!(estimate_at(&estimate, later), Some(15_500));
         estimate.set(later, 100);
-        assert_eq!(at(&estimate, later), Some(100));
+        assert_eq!(estimate_at(&estimate, later), Some(100));
     }
 
     #[test]
-    fn an_answer_sets_the_estimate_either_way_and_a_slow_one_does_not() {
+    fn only_timely_response_corrects_estimate() {
         let start = Instant::now();
         let after = |milliseconds: u64| start + Duration::from_millis(milliseconds);
-        let mut estimate = Estimate::default();
+        let mut estimate = PseudotimeEstimate::default();
         estimate.set(start, 20_000);
         let early = estimate.correct(start, after(100), 15_050);
         assert_eq!(early, Some(Correction::Later(Duration::from_secs(5))));
-        assert_eq!(at(&estimate, after(100)), Some(15_100));
+        assert_eq!(estimate_at(&estimate, after(100)), Some(15_100));
         let late = estimate.correct(after(100), after(200), 18_000);
         let by = Duration::from_millis(2_850);
         assert_eq!(late, Some(Correction::Earlier(by)));
-        assert_eq!(at(&estimate, after(200)), Some(18_050));
+        assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
         assert_eq!(estimate.correct(after(200), after(1_201), 10_000), None);
         // An error within half the round-trip time needs no correction.
         assert_eq!(estimate.correct(after(200), after(400), 18_100), None);
-        assert_eq!(at(&estimate, after(200)), Some(18_050));
+        assert_eq!(estimate_at(&estimate, after(200)), Some(18_050));
     }
 }

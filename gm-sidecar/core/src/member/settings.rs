@@ -48,12 +48,12 @@ pub struct GroupSettings {
 pub enum Protocol {
     GIkev2,
     /// GDOI, which ignores the identities and proposals of [`GroupSettings`].
-    Gdoi(GdoiNames),
+    Gdoi(GdoiIdentities),
 }
 
 /// The identities used in a GDOI registration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GdoiNames {
+pub struct GdoiIdentities {
     /// The group's identity on its key servers: a number or an address.
     pub group: Identification,
     /// The member's identity for pre-shared key authentication. Defaults to the local address.
@@ -75,10 +75,10 @@ impl Protocol {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// Initial backoff after all key servers have failed. It doubles with each round.
-    pub retry_first: Duration,
+    pub retry_initial: Duration,
     /// Maximum backoff between rounds, before ±50% jitter. It bounds how long members take to
     /// return after a long outage.
-    pub retry_most: Duration,
+    pub retry_max: Duration,
     /// Retry delay after an authorization failure, which only a change on the key server can fix.
     pub retry_unauthorized: Duration,
     /// Maximum random delay before re-registering on a trigger that affects all members at once.
@@ -91,8 +91,8 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            retry_first: Duration::from_secs(1),
-            retry_most: Duration::from_secs(20),
+            retry_initial: Duration::from_secs(1),
+            retry_max: Duration::from_secs(20),
             retry_unauthorized: Duration::from_secs(30),
             jitter: Duration::from_secs(3),
             unknown_spi_interval: Duration::from_secs(15),
@@ -106,7 +106,7 @@ pub(super) fn proposal_name(it: &gdoi::phase1::Proposal) -> String {
 
 impl GroupSettings {
     /// Returns the names of the proposals offered for registration, in order of preference.
-    pub(super) fn offered(&self) -> Vec<String> {
+    pub(super) fn proposal_names(&self) -> Vec<String> {
         match self.protocol {
             Protocol::GIkev2 => self.proposals.iter().map(ToString::to_string).collect(),
             Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL
@@ -128,7 +128,7 @@ impl GroupSettings {
                 // NAT presents its private address. The key already authenticates the configured
                 // address.
                 (identity.is_address() && self.gdoi_certificate.is_none())
-                    || gdoi::phase1::is_address_of(identity, address.ip())
+                    || gdoi::phase1::identity_matches_address(identity, address.ip())
                     || names.key_servers.contains(identity)
             }
         }

@@ -15,23 +15,23 @@ use std::time::{Duration, Instant};
 
 use gikev2::Secret;
 
-pub(super) use self::candidate::{Candidate, Delays, UnusablePolicy, soft_limit};
+pub(super) use self::candidate::{CandidateKey, KeyDelays, UnusablePolicy, soft_limit};
 
 use super::pseudotime::Correction;
 use super::{KeyPhase, TrafficKeyReport};
 use crate::data_plane::{AntiReplay, SecurityAssociation};
-use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, SenderId, Spi};
+use crate::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, SequenceNumbering, Spi};
 use crate::ip::Family;
 
 /// Maximum number of SPIs remembered after their keys have expired.
-const PAST_SPIS: usize = 256;
+const MAX_EXPIRED_SPIS: usize = 256;
 
 /// Maximum number of packets that a single-sender SA may carry before it must be replaced
 /// (RFC 9838 §2.6).
-const MOST_PACKETS: u64 = 1 << 32;
+const MAX_PACKETS: u64 = 1 << 32;
 
 /// Time within which a rekey is assumed to reach all members.
-const REKEY_TIME: Duration = Duration::from_secs(2);
+const REKEY_PROPAGATION_TIME: Duration = Duration::from_secs(2);
 
 /// The volume limit of a TEK and its usage tracking.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,21 +40,21 @@ pub(super) struct Volume {
     pub(super) limit: Option<u64>,
     /// Soft limit at which the key server is notified, in thousandths of the byte and packet
     /// limits.
-    soft: u64,
+    soft_permille: u64,
     /// Time and sealed byte count of the previous sample.
-    seen: Option<(Instant, u64)>,
+    last_sample: Option<(Instant, u64)>,
     /// Whether the key has reached its soft limit.
-    used: bool,
+    nearly_exhausted: bool,
     /// Whether a key server has been notified that the key is nearly exhausted.
-    told: bool,
+    reported: bool,
 }
 
 /// Cumulative packets and bytes sealed with one SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedTotals {
     pub packets: u64,
     /// Inner bytes.
-    pub octets: u64,
+    pub bytes: u64,
 }
 
 /// One TEK with its policy and times.
@@ -65,24 +65,24 @@ struct TrafficKey {
     algorithm: Algorithm,
     secret: Secret,
     anti_replay: AntiReplay,
-    numbers: Numbers,
+    numbering: SequenceNumbering,
     encapsulation: Encapsulation,
     /// Whether a newer SA of the same association replaces this SA. Otherwise SAs coexist, for
     /// example one per sender, and each is accepted until it is deleted or expires (RFC 9838 §2.6).
     replaceable: bool,
-    senders: Senders,
+    senders: SenderIdGrant,
     volume: Volume,
     /// Time at which the key was received.
     received: Instant,
     activate_at: Instant,
     /// Time at which this member starts sending with the key, if earlier than `activate_at`.
-    ahead: Option<Instant>,
+    early_activation: Option<Instant>,
     /// Whether this is the association's first key in a new epoch.
     starts_epoch: bool,
     /// End of the key's lifetime.
     expires: Instant,
     /// Time at which to re-register if no successor has arrived.
-    soft: Option<Instant>,
+    soft_expiry: Option<Instant>,
     deleted: Option<Instant>,
     /// Time from which the key must not be used for sending, even without a successor.
     retired: Option<Instant>,
@@ -95,9 +95,9 @@ struct TrafficKey {
 pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
-    senders: Senders,
+    senders: SenderIdGrant,
     /// SPIs of expired keys, oldest first.
-    past: VecDeque<Spi>,
+    expired_spis: VecDeque<Spi>,
 }
 
 impl TrafficKey {
@@ -118,7 +118,7 @@ impl TrafficKey {
 
     /// Returns the time at which this member starts sending with the key.
     fn sends_from(&self) -> Instant {
-        self.ahead
+        self.early_activation
             .map_or(self.activate_at, |at| at.min(self.activate_at))
     }
 
@@ -130,19 +130,19 @@ impl TrafficKey {
 
 impl TrafficKeys {
     /// Returns whether the candidate's SPI is already installed with a different key.
-    pub(super) fn contradicts(&self, candidate: &Candidate) -> bool {
+    pub(super) fn has_spi_conflict(&self, candidate: &CandidateKey) -> bool {
         self.keys
             .iter()
             .any(|key| key.spi == candidate.0.spi && key.secret != candidate.0.secret)
     }
 
     /// Returns whether the candidate is an already expired SA whose successor is active.
-    pub(super) fn has_left(&self, candidate: &Candidate, now: Instant) -> bool {
-        let Candidate(old) = candidate;
+    pub(super) fn is_superseded(&self, candidate: &CandidateKey, now: Instant) -> bool {
+        let CandidateKey(old) = candidate;
         let succeeds = |key: &TrafficKey| {
             old.replaceable && key.lineage() == old.lineage() && key.is_active(now)
         };
-        self.remembers(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
+        self.is_expired_spi(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
     }
 
     pub(super) fn contains(&self, spi: Spi) -> bool {
@@ -151,24 +151,24 @@ impl TrafficKeys {
 
     /// Installs an SA, or updates the times of an already installed SA. A different key with the
     /// same SPI is replaced immediately.
-    pub(super) fn install(&mut self, candidate: Candidate, now: Instant) {
-        let Candidate(mut new) = candidate;
+    pub(super) fn install(&mut self, candidate: CandidateKey, now: Instant) {
+        let CandidateKey(mut new) = candidate;
         self.keys
             .retain(|key| key.spi != new.spi || key.secret == new.secret);
         match self.keys.iter_mut().find(|key| key.spi == new.spi) {
-            Some(known) => {
+            Some(existing) => {
                 // Only a staged key may be rescheduled. An active key keeps its activation time.
-                if known.activate_at <= now {
-                    new.activate_at = known.activate_at;
+                if existing.activate_at <= now {
+                    new.activate_at = existing.activate_at;
                 }
-                new.ahead = known.ahead;
-                new.received = known.received;
-                new.senders = known.senders.clone();
+                new.early_activation = existing.early_activation;
+                new.received = existing.received;
+                new.senders = existing.senders.clone();
                 new.volume = Volume {
                     limit: new.volume.limit,
-                    ..known.volume
+                    ..existing.volume
                 };
-                *known = new;
+                *existing = new;
             }
             None => {
                 new.senders = self.senders.clone();
@@ -190,8 +190,8 @@ impl TrafficKeys {
     }
 
     /// Schedules the SAs selected by `matches` for deletion at `at`, unless they expire earlier.
-    pub(super) fn delete(&mut self, at: Instant, meant: impl Fn(Spi) -> bool) {
-        for key in self.keys.iter_mut().filter(|key| meant(key.spi)) {
+    pub(super) fn delete(&mut self, at: Instant, matches: impl Fn(Spi) -> bool) {
+        for key in self.keys.iter_mut().filter(|key| matches(key.spi)) {
             key.delete(at);
         }
     }
@@ -203,53 +203,56 @@ impl TrafficKeys {
     /// current keys then stay in use until a candidate activates, as on all other members.
     pub(super) fn retire_others(
         &mut self,
-        named: &[Candidate],
+        candidates: &[CandidateKey],
         now: Instant,
         grace: Option<Duration>,
     ) {
         for key in &mut self.keys {
-            if named.iter().any(|new| new.spi() == key.spi) {
+            if candidates.iter().any(|new| new.spi() == key.spi) {
                 continue;
             }
-            let following = named.iter().filter(|new| new.0.lineage() == key.lineage());
-            let first = following.map(Candidate::activate_at).min();
-            let goes_on = match first {
+            let following = candidates
+                .iter()
+                .filter(|new| new.0.lineage() == key.lineage());
+            let first = following.map(CandidateKey::activate_at).min();
+            let keeps_sending = match first {
                 Some(first) => first > now && key.sends_from() < first,
                 None => key.sends_from() <= now,
             };
-            if !goes_on {
+            if !keeps_sending {
                 key.retired = Some(now);
             }
-            let over = grace.map_or(now, |grace| first.map_or(now, |at| at.max(now)) + grace);
-            key.delete(over);
+            let delete_at = grace.map_or(now, |grace| first.map_or(now, |at| at.max(now)) + grace);
+            key.delete(delete_at);
         }
     }
 
     /// Returns whether `candidates` come from a key server with stale state. That is the case if a
     /// candidate was already deleted here, or if another installed key outlives all candidates.
-    pub(super) fn outdate(&self, named: &[Candidate]) -> bool {
-        let known = |spi| self.keys.iter().find(|key| key.spi == spi);
-        let deleted = |spi| known(spi).map_or(self.remembers(spi), |key| key.deleted.is_some());
-        let last = named.iter().map(|new| new.0.expires).max();
+    pub(super) fn is_newer_than(&self, candidates: &[CandidateKey]) -> bool {
+        let existing = |spi| self.keys.iter().find(|key| key.spi == spi);
+        let deleted =
+            |spi| existing(spi).map_or(self.is_expired_spi(spi), |key| key.deleted.is_some());
+        let last = candidates.iter().map(|new| new.0.expires).max();
         let outlives = |key: &TrafficKey| {
             key.deleted.is_none()
                 && key.retired.is_none()
                 && Some(key.expires) > last
-                && named.iter().all(|new| new.0.spi != key.spi)
+                && candidates.iter().all(|new| new.0.spi != key.spi)
         };
-        named.iter().any(|new| deleted(new.0.spi)) || self.keys.iter().any(outlives)
+        candidates.iter().any(|new| deleted(new.0.spi)) || self.keys.iter().any(outlives)
     }
 
     /// Removes all keys and Sender-IDs immediately.
     pub(super) fn clear(&mut self) {
         self.keys.clear();
-        self.senders = Senders::default();
+        self.senders = SenderIdGrant::default();
     }
 
     /// Orders the keys and recomputes when each stops being used for sending and is deleted. Call
     /// after every change.
-    pub(super) fn settle(&mut self, deactivation_delay: Option<Duration>) {
-        self.retire_overtaken(deactivation_delay.unwrap_or_default());
+    pub(super) fn update_schedule(&mut self, deactivation_delay: Option<Duration>) {
+        self.retire_superseded(deactivation_delay.unwrap_or_default());
         // Among keys with the same activation time, treat the key that expires last as the newest.
         self.keys
             .sort_by_key(|key| (key.lineage(), key.activate_at, key.expires, key.spi));
@@ -271,46 +274,46 @@ impl TrafficKeys {
     }
 
     /// Shifts all future key deadlines by a pseudotime correction.
-    pub(super) fn correct(&mut self, correction: Correction, now: Instant) {
+    pub(super) fn apply_correction(&mut self, correction: Correction, now: Instant) {
         for key in &mut self.keys {
             let times = [&mut key.activate_at, &mut key.expires].into_iter();
-            let others = key.soft.iter_mut().chain(&mut key.deleted);
+            let others = key.soft_expiry.iter_mut().chain(&mut key.deleted);
             times.chain(others).for_each(|at| correction.apply(at, now));
         }
     }
 
     /// Returns whether any key uses time-based anti-replay.
-    pub(super) fn uses_time(&self) -> bool {
+    pub(super) fn uses_time_window(&self) -> bool {
         let mut keys = self.keys.iter();
         keys.any(|key| key.anti_replay.time_window.is_some())
     }
 
     /// Removes and zeroizes expired keys. Returns whether any key was removed.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        let over = self.keys.extract_if(.., |key| now >= key.delete_at);
-        let before = self.past.len();
-        self.past.extend(over.map(|key| key.spi));
-        let expired = self.past.len() != before;
-        while self.past.len() > PAST_SPIS {
-            self.past.pop_front();
+        let removed = self.keys.extract_if(.., |key| now >= key.delete_at);
+        let before = self.expired_spis.len();
+        self.expired_spis.extend(removed.map(|key| key.spi));
+        let expired = self.expired_spis.len() != before;
+        while self.expired_spis.len() > MAX_EXPIRED_SPIS {
+            self.expired_spis.pop_front();
         }
         expired
     }
 
     /// Returns whether `spi` belongs to a recently expired SA. If a peer still uses such an SPI,
     /// the peer has missed a rekey.
-    pub(super) fn remembers(&self, spi: Spi) -> bool {
-        self.past.contains(&spi)
+    pub(super) fn is_expired_spi(&self, spi: Spi) -> bool {
+        self.expired_spis.contains(&spi)
     }
 
     /// Returns the next time at which [`TrafficKeys::expire`] removes a key.
-    pub(super) fn next_end(&self) -> Option<Instant> {
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
         self.keys.iter().map(|key| key.delete_at).min()
     }
 
     /// Returns the earliest time at which the association has a key for sending, or `None` if it
     /// has no such key.
-    pub(super) fn in_use_since(&self, association: u16, family: Family) -> Option<Instant> {
+    pub(super) fn active_since(&self, association: u16, family: Family) -> Option<Instant> {
         self.keys
             .iter()
             .filter(|key| key.lineage() == (association, family))
@@ -327,7 +330,7 @@ impl TrafficKeys {
             !others.any(|other| other.lineage() == key.lineage() && other.expires > key.expires)
         };
         let last = self.keys.iter().filter(is_last);
-        last.filter_map(|key| key.soft).min()
+        last.filter_map(|key| key.soft_expiry).min()
     }
 
     /// Returns whether any key is usable for sending at `now`.
@@ -371,21 +374,22 @@ impl TrafficKeys {
             .iter()
             .filter_map(|key| {
                 let material = KeyMaterial::new(key.algorithm, key.secret.as_bytes()).ok()?;
-                let Senders { ids, bits } = &key.senders;
+                let SenderIdGrant { ids, bits } = &key.senders;
                 let mut anti_replay = key.anti_replay;
-                anti_replay.sender_window &= bits.is_some() || key.numbers == Numbers::Sequential;
+                anti_replay.sender_window &=
+                    bits.is_some() || key.numbering == SequenceNumbering::Sequential;
                 Some(Arc::new(SecurityAssociation {
                     spi: key.spi,
                     group,
                     association: key.association,
                     family: key.family,
-                    key: material.numbered(key.numbers),
+                    key: material.with_numbering(key.numbering),
                     sender_id_bits: bits.unwrap_or(8),
                     sender_ids: match bits {
                         Some(_) => ids.clone(),
                         None => Vec::new(),
                     },
-                    volume: key.volume.limit,
+                    byte_limit: key.volume.limit,
                     activate_at: key.sends_from(),
                     stop_sending_at: key.stop_sending_at,
                     delete_at: key.delete_at,
@@ -403,7 +407,7 @@ impl TrafficKeys {
 /// they may belong to another member: key servers restart Sender-ID allocation in each epoch, while
 /// the previous epoch's keys may still be in use (RFC 9838 §2.5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Senders {
+pub(super) struct SenderIdGrant {
     /// One Sender-ID per queue of the packet path.
     pub(super) ids: Vec<SenderId>,
     /// Width of the Sender-ID field in the IV. If `None`, senders cannot be distinguished.

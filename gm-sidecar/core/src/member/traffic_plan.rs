@@ -9,7 +9,7 @@ use crate::spd::Selector;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Treatment {
     /// The flow is not encrypted, because of a group Deny rule or a local bypass.
-    Clear,
+    Plaintext,
     /// The flow is protected by a group.
     Protect {
         /// Whether outbound packets are encrypted and outbound plaintext is dropped. False if the
@@ -49,12 +49,12 @@ pub struct TrafficPlan {
     /// it. This happens if the member fails open, or if the group was added at runtime.
     pub exposed: bool,
     /// Flows that may pass unencrypted while `closed` is set, with this member as the source.
-    pub allow_clear: Vec<Selector>,
+    pub allow_plaintext: Vec<Selector>,
     /// The merged access list: local bypass entries, then each group's list. The first match wins.
     pub entries: Vec<PlanEntry>,
     /// Flows without an entry that peers may encrypt during an access list transition. Their ESP
     /// packets must reach the member. This list does not affect whether plaintext is allowed.
-    pub received: Vec<Selector>,
+    pub inbound_only: Vec<Selector>,
 }
 
 impl TrafficPlan {
@@ -62,13 +62,13 @@ impl TrafficPlan {
     ///
     /// If `closed` is set, it drops everything except `allow_plaintext`. Otherwise it drops
     /// nothing.
-    pub fn before_registration(closed: bool, allow_clear: Vec<Selector>) -> Self {
+    pub fn before_registration(closed: bool, allow_plaintext: Vec<Selector>) -> Self {
         Self {
             closed,
             exposed: !closed,
-            allow_clear,
+            allow_plaintext,
             entries: Vec::new(),
-            received: Vec::new(),
+            inbound_only: Vec::new(),
         }
     }
 
@@ -79,7 +79,7 @@ impl TrafficPlan {
     pub fn outbound(&self) -> impl Iterator<Item = (bool, &Selector)> {
         self.entries.iter().map(|entry| {
             let protect = match entry.treatment {
-                Treatment::Clear => false,
+                Treatment::Plaintext => false,
                 Treatment::Protect { outbound, .. } => outbound,
             };
             (protect, &entry.selector)
@@ -88,25 +88,32 @@ impl TrafficPlan {
 
     /// Returns whether applying `next` can safely be delayed. That is the case if both plans fail
     /// closed with the same plaintext exceptions.
-    pub fn may_outlast(&self, next: &Self) -> bool {
-        self.closed && next.closed && self.allow_clear == next.allow_clear
+    pub fn can_delay_switch_to(&self, next: &Self) -> bool {
+        self.closed && next.closed && self.allow_plaintext == next.allow_plaintext
     }
 
     /// Returns whether `next` may send any flow as plaintext that this plan encrypts.
-    pub fn loosens(&self, next: &Self) -> bool {
-        let left_out = |flow: &Selector| !next.sent(true).any(|other| other.covers(flow));
-        let taken_out = |flow: &Selector| {
-            !self.sent(false).any(|other| other.covers(flow))
+    pub fn is_loosened_by(&self, next: &Self) -> bool {
+        let no_longer_protected = |flow: &Selector| {
+            !next
+                .outbound_selectors(true)
+                .any(|other| other.covers(flow))
+        };
+        let newly_exempt = |flow: &Selector| {
+            !self
+                .outbound_selectors(false)
+                .any(|other| other.covers(flow))
                 && self
-                    .sent(true)
+                    .outbound_selectors(true)
                     .any(|other| other.intersection(flow).is_some())
         };
-        self.sent(true).any(left_out) || next.sent(false).any(taken_out)
+        self.outbound_selectors(true).any(no_longer_protected)
+            || next.outbound_selectors(false).any(newly_exempt)
     }
 
     /// Returns the selectors of the flows that are sent encrypted or, if `encrypted` is false, as
     /// plaintext.
-    fn sent(&self, encrypted: bool) -> impl Iterator<Item = &Selector> {
+    fn outbound_selectors(&self, encrypted: bool) -> impl Iterator<Item = &Selector> {
         self.outbound()
             .filter(move |(protect, _)| *protect == encrypted)
             .map(|(_, selector)| selector)
@@ -127,6 +134,6 @@ impl TrafficPlan {
             .iter()
             .filter(|entry| matches!(entry.treatment, Treatment::Protect { .. }))
             .map(|entry| &entry.selector)
-            .chain(&self.received)
+            .chain(&self.inbound_only)
     }
 }

@@ -14,28 +14,28 @@ use crate::ip::header::{Fragment, Header};
 
 /// Size in bytes of a packet or TCP payload that every path is assumed to carry. Smaller packets
 /// are not tracked.
-pub(super) const LARGE: usize = 1100;
+pub(super) const LARGE_PACKET_THRESHOLD: usize = 1100;
 /// Outer packet sizes that are tried in turn for a stalled segment. The first size still fits a
 /// 1280-byte inner IPv6 packet.
-const SIZES: [u16; 3] = [1376, 1280, 576];
+const PROBE_SIZES: [u16; 3] = [1376, 1280, 576];
 /// Smallest probe size for IPv6 (RFC 8200 §5).
-const LEAST_V6: u16 = 1280;
+const IPV6_MIN_MTU: u16 = 1280;
 /// Number of slots in the flow table. A power of two.
-const FLOWS: usize = 128;
+const FLOW_SLOTS: usize = 128;
 /// Minimum idle time for a retransmission to count as a timeout. Faster retransmissions repair
 /// isolated losses and do not indicate an MTU problem.
-const SOONEST_TIMER: Duration = Duration::from_millis(20);
+const MIN_RTO: Duration = Duration::from_millis(20);
 /// How long a retransmitting flow is protected from losing its slot to another flow.
-const KEPT: Duration = Duration::from_secs(4);
+const SLOT_HOLD_TIME: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Advice {
-    Whole,
+pub(super) enum SegmentAction {
+    SendWhole,
     /// Split the segment into outer packets of at most this many bytes.
-    InPieces(u16),
+    Split(u16),
     /// Record this outer packet size as the path MTU.
-    Learn(u16),
+    LowerMtu(u16),
 }
 
 /// The TCP sequence number range of a packet.
@@ -51,150 +51,152 @@ impl Segment {
     /// Parses the sequence number range of a TCP packet. Returns `None` if the packet is a fragment
     /// or truncated.
     #[inline]
-    pub(super) fn read(packet: &[u8], header: &Header) -> Option<Self> {
+    pub(super) fn parse(packet: &[u8], header: &Header) -> Option<Self> {
         let transport: &[u8; 13] = packet.get(header.header_length..)?.first_chunk()?;
         let headers = header.header_length + usize::from(transport[12] >> 4) * 4;
-        let octets = header.total_length.checked_sub(headers)?;
+        let bytes = header.total_length.checked_sub(headers)?;
         let start = u32::from_be_bytes([transport[4], transport[5], transport[6], transport[7]]);
         (header.fragment == Fragment::Whole).then(|| Self {
             start,
-            end: start.wrapping_add(octets as u32),
+            end: start.wrapping_add(bytes as u32),
         })
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Watched {
+struct TrackedFlow {
     flow: u64,
     /// Sequence number following the highest byte sent.
     next: u32,
     /// Sequence number of the most recently retransmitted segment.
-    stuck: u32,
+    stalled_seq: u32,
     /// Number of consecutive retransmissions of the stalled segment.
-    repeats: u8,
+    retransmissions: u8,
     /// Outer packet size into which the stalled segment was last split, or 0 if it was sent whole.
-    tried: u16,
+    probe_size: u16,
     /// The probe size that reached the peer, and when that was observed.
-    passed: Option<(u16, Instant)>,
+    successful_probe: Option<(u16, Instant)>,
     /// Time of the flow's last large segment.
-    at: Instant,
+    last_sent: Instant,
     /// The flow's idle time before the second retransmission, which approximates its retransmission
     /// timeout.
-    silence: Duration,
+    observed_rto: Duration,
 }
 
-pub(super) struct Stalls(Box<[Option<Watched>; FLOWS]>);
+pub(super) struct BlackHoleDetector(Box<[Option<TrackedFlow>; FLOW_SLOTS]>);
 
-impl Stalls {
+impl BlackHoleDetector {
     pub(super) fn new() -> Self {
-        Self(Box::new([None; FLOWS]))
+        Self(Box::new([None; FLOW_SLOTS]))
     }
 
     /// Records a large segment of the flow with hash `flow` and decides how to send it. `path`
     /// holds the address family and the current outer MTU.
     #[inline]
-    pub(super) fn look(
+    pub(super) fn observe(
         &mut self,
         flow: u64,
         segment: Segment,
         path: (Family, u16),
         now: Instant,
-    ) -> Advice {
-        let place = &mut self.0[flow as usize % FLOWS];
-        match place {
-            Some(known) if known.flow == flow && known.next == segment.start => {
-                known.next = segment.end;
-                known.repeats = 0;
-                known.at = now;
-                Advice::Whole
+    ) -> SegmentAction {
+        let slot = &mut self.0[flow as usize % FLOW_SLOTS];
+        match slot {
+            Some(tracked) if tracked.flow == flow && tracked.next == segment.start => {
+                tracked.next = segment.end;
+                tracked.retransmissions = 0;
+                tracked.last_sent = now;
+                SegmentAction::SendWhole
             }
-            _ => unusual(place, flow, segment, path, now),
+            _ => observe_slow_path(slot, flow, segment, path, now),
         }
     }
 }
 
 /// Handles a new flow, a sequence gap or a retransmission.
 #[cold]
-fn unusual(
-    place: &mut Option<Watched>,
+fn observe_slow_path(
+    slot: &mut Option<TrackedFlow>,
     flow: u64,
     segment: Segment,
     path: (Family, u16),
     now: Instant,
-) -> Advice {
-    let Some(known) = place.as_mut().filter(|known| known.flow == flow) else {
-        let is_kept =
-            |known: &Watched| known.repeats > 0 && now.saturating_duration_since(known.at) < KEPT;
-        if !place.as_ref().is_some_and(is_kept) {
-            *place = Some(Watched {
+) -> SegmentAction {
+    let Some(tracked) = slot.as_mut().filter(|tracked| tracked.flow == flow) else {
+        let is_kept = |tracked: &TrackedFlow| {
+            tracked.retransmissions > 0
+                && now.saturating_duration_since(tracked.last_sent) < SLOT_HOLD_TIME
+        };
+        if !slot.as_ref().is_some_and(is_kept) {
+            *slot = Some(TrackedFlow {
                 flow,
                 next: segment.end,
-                stuck: segment.start,
-                repeats: 0,
-                tried: 0,
-                passed: None,
-                at: now,
-                silence: Duration::ZERO,
+                stalled_seq: segment.start,
+                retransmissions: 0,
+                probe_size: 0,
+                successful_probe: None,
+                last_sent: now,
+                observed_rto: Duration::ZERO,
             });
         }
-        return Advice::Whole;
+        return SegmentAction::SendWhole;
     };
-    let silence = now.saturating_duration_since(known.at);
-    known.at = now;
-    if !is_before(segment.start, known.next) {
-        known.next = segment.end;
-        known.repeats = 0;
-        return Advice::Whole;
+    let idle = now.saturating_duration_since(tracked.last_sent);
+    tracked.last_sent = now;
+    if !is_before(segment.start, tracked.next) {
+        tracked.next = segment.end;
+        tracked.retransmissions = 0;
+        return SegmentAction::SendWhole;
     }
-    if is_before(known.next, segment.end) {
-        known.next = segment.end;
+    if is_before(tracked.next, segment.end) {
+        tracked.next = segment.end;
     }
-    if known.tried != 0 && is_before(known.stuck, segment.start) {
-        known.passed = Some((known.tried, now));
-        known.tried = 0;
+    if tracked.probe_size != 0 && is_before(tracked.stalled_seq, segment.start) {
+        tracked.successful_probe = Some((tracked.probe_size, now));
+        tracked.probe_size = 0;
     }
-    if let Some((size, since)) = known.passed {
-        if now.saturating_duration_since(since) > known.silence * 4 {
-            known.passed = None;
-        } else if silence >= known.silence / 4 {
-            *place = None;
-            return Advice::Learn(size);
+    if let Some((size, since)) = tracked.successful_probe {
+        if now.saturating_duration_since(since) > tracked.observed_rto * 4 {
+            tracked.successful_probe = None;
+        } else if idle >= tracked.observed_rto / 4 {
+            *slot = None;
+            return SegmentAction::LowerMtu(size);
         }
     }
-    if silence < SOONEST_TIMER {
-        return Advice::Whole;
+    if idle < MIN_RTO {
+        return SegmentAction::SendWhole;
     }
-    if known.stuck != segment.start || known.repeats == 0 {
-        (known.stuck, known.repeats) = (segment.start, 1);
-        return Advice::Whole;
+    if tracked.stalled_seq != segment.start || tracked.retransmissions == 0 {
+        (tracked.stalled_seq, tracked.retransmissions) = (segment.start, 1);
+        return SegmentAction::SendWhole;
     }
-    known.repeats = known.repeats.saturating_add(1);
-    if known.repeats == 2 {
-        known.silence = silence;
+    tracked.retransmissions = tracked.retransmissions.saturating_add(1);
+    if tracked.retransmissions == 2 {
+        tracked.observed_rto = idle;
     }
-    known.tried = next_size(known.tried, path);
-    match known.tried {
-        0 => Advice::Whole,
-        size => Advice::InPieces(size),
+    tracked.probe_size = next_probe_size(tracked.probe_size, path);
+    match tracked.probe_size {
+        0 => SegmentAction::SendWhole,
+        size => SegmentAction::Split(size),
     }
 }
 
 /// Returns the next probe size below `tried` and the path MTU. After the last size, returns 0 to
 /// send the segment whole.
-fn next_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
-    let least = match family {
+fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
+    let min_size = match family {
         Family::V4 => 0,
-        Family::V6 => LEAST_V6,
+        Family::V6 => IPV6_MIN_MTU,
     };
     let below = if tried == 0 { outer } else { tried };
-    let fits = |size: &u16| *size < below && *size >= least;
-    SIZES.into_iter().find(fits).unwrap_or(0)
+    let fits = |size: &u16| *size < below && *size >= min_size;
+    PROBE_SIZES.into_iter().find(fits).unwrap_or(0)
 }
 
 /// Returns whether the first TCP sequence number precedes the second, allowing for wraparound
 /// (RFC 9293 §3.4).
-fn is_before(one: u32, other: u32) -> bool {
-    one.wrapping_sub(other).cast_signed() < 0
+fn is_before(left: u32, right: u32) -> bool {
+    left.wrapping_sub(right).cast_signed() < 0
 }
 
 #[cfg(test)]
@@ -206,24 +208,24 @@ mod tests {
 
     /// A simulated TCP sender with Linux's timers, on a path with a 5 ms delay.
     struct Sender {
-        stalls: Stalls,
+        stalls: BlackHoleDetector,
         now: Instant,
     }
 
     impl Sender {
         fn new() -> Self {
             let mut sender = Self {
-                stalls: Stalls::new(),
+                stalls: BlackHoleDetector::new(),
                 now: Instant::now(),
             };
             for number in 0..10 {
-                assert_eq!(sender.send(0, number), Advice::Whole);
+                assert_eq!(sender.send(0, number), SegmentAction::SendWhole);
             }
             sender
         }
 
         /// Advances the clock by `after` milliseconds and sends segment `number`.
-        fn send(&mut self, after: u64, number: u32) -> Advice {
+        fn send(&mut self, after: u64, number: u32) -> SegmentAction {
             self.now += Duration::from_millis(after);
             // Start just before the sequence numbers wrap around.
             let start = (number * SIZE).wrapping_sub(3 * SIZE);
@@ -231,79 +233,91 @@ mod tests {
                 start,
                 end: start.wrapping_add(SIZE),
             };
-            self.stalls.look(7, segment, PATH, self.now)
+            self.stalls.observe(7, segment, PATH, self.now)
         }
     }
 
     #[test]
-    fn a_path_that_swallows_large_segments_gets_the_size_of_the_pieces_that_pass() {
+    fn learns_mtu_of_black_hole_from_successful_probe() {
         let mut sender = Sender::new();
-        assert_eq!(sender.send(15, 9), Advice::Whole, "tail loss probe");
-        assert_eq!(sender.send(200, 0), Advice::Whole, "first timeout");
-        assert_eq!(sender.send(400, 0), Advice::InPieces(1376), "second");
+        assert_eq!(
+            sender.send(15, 9),
+            SegmentAction::SendWhole,
+            "tail loss probe"
+        );
+        assert_eq!(
+            sender.send(200, 0),
+            SegmentAction::SendWhole,
+            "first timeout"
+        );
+        assert_eq!(sender.send(400, 0), SegmentAction::Split(1376), "second");
         // The smaller segments arrive. TCP then sends new data first, to detect a spurious timeout.
-        assert_eq!(sender.send(5, 10), Advice::Whole);
-        assert_eq!(sender.send(205, 1), Advice::Learn(1376));
+        assert_eq!(sender.send(5, 10), SegmentAction::SendWhole);
+        assert_eq!(sender.send(205, 1), SegmentAction::LowerMtu(1376));
     }
 
     #[test]
-    fn smaller_sizes_are_tried_where_the_first_does_not_pass_and_then_the_whole_again() {
+    fn cycles_through_probe_sizes() {
         let mut sender = Sender::new();
         sender.send(200, 0);
-        let advice = [400, 800, 1600, 3200, 6400].map(|after| sender.send(after, 0));
+        let actions = [400, 800, 1600, 3200, 6400].map(|after| sender.send(after, 0));
         assert_eq!(
-            advice,
+            actions,
             [
-                Advice::InPieces(1376),
-                Advice::InPieces(1280),
-                Advice::InPieces(576),
-                Advice::Whole,
-                Advice::InPieces(1376)
+                SegmentAction::Split(1376),
+                SegmentAction::Split(1280),
+                SegmentAction::Split(576),
+                SegmentAction::SendWhole,
+                SegmentAction::Split(1376)
             ]
         );
-        assert_eq!(next_size(1280, (Family::V6, 1500)), 0);
-        assert_eq!(next_size(0, (Family::V6, 1376)), 1280);
+        assert_eq!(next_probe_size(1280, (Family::V6, 1500)), 0);
+        assert_eq!(next_probe_size(0, (Family::V6, 1376)), 1280);
     }
 
     #[test]
-    fn an_outage_is_not_taken_for_a_path_that_swallows_large_segments() {
+    fn outage_is_not_mistaken_for_black_hole() {
         let mut sender = Sender::new();
         sender.send(200, 0);
-        assert_eq!(sender.send(400, 0), Advice::InPieces(1376));
+        assert_eq!(sender.send(400, 0), SegmentAction::Split(1376));
         // The outage ends: new data arrives, and the missing segments are retransmitted
         // immediately.
-        assert_eq!(sender.send(5, 10), Advice::Whole);
+        assert_eq!(sender.send(5, 10), SegmentAction::SendWhole);
         for number in 1..10 {
-            assert_eq!(sender.send(5, number), Advice::Whole, "{number}");
+            assert_eq!(sender.send(5, number), SegmentAction::SendWhole, "{number}");
         }
         for number in 11..1000 {
-            assert_eq!(sender.send(5, number), Advice::Whole, "{number}");
+            assert_eq!(sender.send(5, number), SegmentAction::SendWhole, "{number}");
         }
         // A single timeout much later does not lower the MTU.
-        assert_eq!(sender.send(200, 999), Advice::Whole);
+        assert_eq!(sender.send(200, 999), SegmentAction::SendWhole);
     }
 
     #[test]
-    fn single_losses_change_nothing_and_a_stuck_flow_keeps_its_place() {
+    fn ignores_isolated_losses_and_keeps_slot_of_stalled_flow() {
         let mut sender = Sender::new();
         for number in 10..1000 {
-            assert_eq!(sender.send(5, number), Advice::Whole);
-            assert_eq!(sender.send(5, number - 5), Advice::Whole, "sent again");
+            assert_eq!(sender.send(5, number), SegmentAction::SendWhole);
+            assert_eq!(
+                sender.send(5, number - 5),
+                SegmentAction::SendWhole,
+                "sent again"
+            );
         }
         for _ in 0..10 {
             assert_eq!(
                 sender.send(0, 999),
-                Advice::Whole,
+                SegmentAction::SendWhole,
                 "too fast for a retransmission timeout"
             );
         }
         sender.send(200, 990);
         let other = Segment { start: 0, end: 1 };
-        let flow = 7 + FLOWS as u64;
+        let flow = 7 + FLOW_SLOTS as u64;
         assert_eq!(
-            sender.stalls.look(flow, other, PATH, sender.now),
-            Advice::Whole
+            sender.stalls.observe(flow, other, PATH, sender.now),
+            SegmentAction::SendWhole
         );
-        assert_eq!(sender.send(400, 990), Advice::InPieces(1376));
+        assert_eq!(sender.send(400, 990), SegmentAction::Split(1376));
     }
 }

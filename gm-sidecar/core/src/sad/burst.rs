@@ -8,19 +8,19 @@
 use super::Route;
 
 /// Maximum number of packets per burst: the kernel's UDP GSO segment limit.
-pub const MOST_SEGMENTS: usize = 64;
+pub const MAX_SEGMENTS: usize = 64;
 /// Maximum size of a multi-packet burst: the largest UDP payload over IPv4.
-const MOST_OCTETS: usize = 65_507;
+const MAX_BURST_LEN: usize = 65_507;
 /// Size of a burst's buffer, which must hold the largest IP packet.
-const ROOM: usize = 65_535;
+const BUFFER_LEN: usize = 65_535;
 /// Number of packets after which all open bursts are flushed. A packet that waited while thousands
 /// of later packets were sent would fall behind the receivers' replay windows.
-const MOST_WAITING: usize = 512;
+const MAX_PACKETS_BETWEEN_FLUSHES: usize = 512;
 /// Maximum number of simultaneously open bursts.
-const MOST_BURSTS: usize = 8;
+const MAX_BURSTS: usize = 8;
 
 pub(super) struct Burst {
-    octets: Box<[u8]>,
+    bytes: Box<[u8]>,
     length: usize,
     segment: usize,
     count: usize,
@@ -28,27 +28,27 @@ pub(super) struct Burst {
     /// on its own.
     closed: bool,
     route: Option<Route>,
-    inner_octets: u64,
+    inner_bytes: u64,
 }
 
 impl Burst {
     fn new() -> Self {
         Self {
-            octets: vec![0; ROOM].into_boxed_slice(),
+            bytes: vec![0; BUFFER_LEN].into_boxed_slice(),
             length: 0,
             segment: 0,
             count: 0,
             closed: false,
             route: None,
-            inner_octets: 0,
+            inner_bytes: 0,
         }
     }
 
-    fn takes(&self, length: usize) -> bool {
+    fn can_append(&self, length: usize) -> bool {
         !self.closed
             && length <= self.segment
-            && self.count < MOST_SEGMENTS
-            && self.length + length <= MOST_OCTETS
+            && self.count < MAX_SEGMENTS
+            && self.length + length <= MAX_BURST_LEN
     }
 
     /// Returns the burst's route, or `None` if the burst is empty.
@@ -56,12 +56,12 @@ impl Burst {
         self.route.as_ref()
     }
 
-    pub(super) fn octets(&self) -> &[u8] {
-        &self.octets[..self.length]
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.length]
     }
 
     /// Returns the size in bytes of each packet. The last packet may be shorter.
-    pub(super) fn segment(&self) -> usize {
+    pub(super) fn segment_size(&self) -> usize {
         self.segment
     }
 
@@ -70,8 +70,8 @@ impl Burst {
     }
 
     /// Returns the total size of the inner packets in bytes.
-    pub(super) fn inner_octets(&self) -> u64 {
-        self.inner_octets
+    pub(super) fn inner_bytes(&self) -> u64 {
+        self.inner_bytes
     }
 
     /// Empties the burst for reuse.
@@ -80,21 +80,24 @@ impl Burst {
         self.length = 0;
         self.count = 0;
         self.closed = false;
-        self.inner_octets = 0;
+        self.inner_bytes = 0;
     }
 
     /// Appends a packet of `length` bytes and returns its buffer.
-    pub(super) fn slot(&mut self, length: usize, inner: usize) -> &mut [u8] {
+    pub(super) fn append_slot(&mut self, length: usize, inner: usize) -> &mut [u8] {
         if self.count == 0 {
             self.segment = length;
         }
-        self.closed |=
-            length < self.segment || self.route.as_ref().is_some_and(|route| route.in_fragments);
+        self.closed |= length < self.segment
+            || self
+                .route
+                .as_ref()
+                .is_some_and(|route| route.fragment_outer);
         let start = self.length;
         self.length += length;
         self.count += 1;
-        self.inner_octets += inner as u64;
-        &mut self.octets[start..start + length]
+        self.inner_bytes += inner as u64;
+        &mut self.bytes[start..start + length]
     }
 }
 
@@ -105,7 +108,7 @@ pub(super) struct Bursts {
     /// Index of the burst to flush next when all bursts are in use.
     oldest: usize,
     /// Number of packets added since the last full flush.
-    boarded: usize,
+    packets_since_flush: usize,
 }
 
 impl Bursts {
@@ -114,26 +117,26 @@ impl Bursts {
             bursts: vec![Burst::new()],
             recent: 0,
             oldest: 0,
-            boarded: 0,
+            packets_since_flush: 0,
         }
     }
 
     /// Returns a burst with space for a packet of `length` bytes on `route`. Calls `send` for any
     /// bursts that must be flushed first.
-    pub(super) fn board(
+    pub(super) fn burst_for(
         &mut self,
         route: &Route,
         length: usize,
         mut send: impl FnMut(&mut Burst),
     ) -> &mut Burst {
-        if self.boarded >= MOST_WAITING {
-            self.leave(&mut send);
+        if self.packets_since_flush >= MAX_PACKETS_BETWEEN_FLUSHES {
+            self.flush(&mut send);
         }
-        self.boarded += 1;
-        let place = self.place(route, &mut send);
-        self.recent = place;
-        let burst = &mut self.bursts[place];
-        if burst.route.is_some() && !burst.takes(length) {
+        self.packets_since_flush += 1;
+        let index = self.select_burst(route, &mut send);
+        self.recent = index;
+        let burst = &mut self.bursts[index];
+        if burst.route.is_some() && !burst.can_append(length) {
             send(burst);
             burst.clear();
         }
@@ -141,35 +144,35 @@ impl Bursts {
         burst
     }
 
-    fn place(&mut self, route: &Route, send: &mut impl FnMut(&mut Burst)) -> usize {
-        let goes = |burst: &Burst| burst.route.as_ref() == Some(route);
-        if self.bursts.get(self.recent).is_some_and(goes) {
+    fn select_burst(&mut self, route: &Route, send: &mut impl FnMut(&mut Burst)) -> usize {
+        let has_route = |burst: &Burst| burst.route.as_ref() == Some(route);
+        if self.bursts.get(self.recent).is_some_and(has_route) {
             return self.recent;
         }
-        if let Some(place) = self.bursts.iter().position(goes) {
-            return place;
+        if let Some(index) = self.bursts.iter().position(has_route) {
+            return index;
         }
-        if let Some(place) = self.bursts.iter().position(|burst| burst.route.is_none()) {
-            return place;
+        if let Some(index) = self.bursts.iter().position(|burst| burst.route.is_none()) {
+            return index;
         }
-        if self.bursts.len() < MOST_BURSTS {
+        if self.bursts.len() < MAX_BURSTS {
             self.bursts.push(Burst::new());
             return self.bursts.len() - 1;
         }
-        let place = self.oldest;
+        let index = self.oldest;
         self.oldest = (self.oldest + 1) % self.bursts.len();
-        send(&mut self.bursts[place]);
-        self.bursts[place].clear();
-        place
+        send(&mut self.bursts[index]);
+        self.bursts[index].clear();
+        index
     }
 
     /// Passes every non-empty burst to `send` and clears it.
-    pub(super) fn leave(&mut self, mut send: impl FnMut(&mut Burst)) {
+    pub(super) fn flush(&mut self, mut send: impl FnMut(&mut Burst)) {
         for burst in self.bursts.iter_mut().filter(|burst| burst.route.is_some()) {
             send(burst);
             burst.clear();
         }
         self.oldest = 0;
-        self.boarded = 0;
+        self.packets_since_flush = 0;
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::esp::KeyFingerprint;
 use crate::esp::iv::IvFormat;
-use crate::esp::{Numbers, SenderId};
+use crate::esp::{SenderId, SequenceNumbering};
 
 /// The IV counter of one Sender-ID and key.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl SenderCounter {
     }
 
     /// Returns the number of unused counter values.
-    pub fn left(&self) -> u64 {
+    pub fn remaining(&self) -> u64 {
         self.last.saturating_sub(self.next.load(Ordering::Relaxed))
     }
 }
@@ -58,28 +58,28 @@ impl SenderCounter {
 #[derive(Debug, Default)]
 pub struct TrafficCounters {
     sent_packets: AtomicU64,
-    pub(super) sent_octets: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
     received_packets: AtomicU64,
-    received_octets: AtomicU64,
+    received_bytes: AtomicU64,
 }
 
 impl TrafficCounters {
-    pub fn add_sent(&self, packets: u64, octets: u64) {
+    pub fn add_sent(&self, packets: u64, bytes: u64) {
         self.sent_packets.fetch_add(packets, Ordering::Relaxed);
-        self.sent_octets.fetch_add(octets, Ordering::Relaxed);
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub fn add_received(&self, packets: u64, octets: u64) {
+    pub fn add_received(&self, packets: u64, bytes: u64) {
         self.received_packets.fetch_add(packets, Ordering::Relaxed);
-        self.received_octets.fetch_add(octets, Ordering::Relaxed);
+        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     pub fn read(&self) -> Totals {
         Totals {
             sent_packets: self.sent_packets.load(Ordering::Relaxed),
-            sent_octets: self.sent_octets.load(Ordering::Relaxed),
+            sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             received_packets: self.received_packets.load(Ordering::Relaxed),
-            received_octets: self.received_octets.load(Ordering::Relaxed),
+            received_bytes: self.received_bytes.load(Ordering::Relaxed),
         }
     }
 }
@@ -90,38 +90,38 @@ pub struct Totals {
     /// Packets sealed.
     pub sent_packets: u64,
     /// Inner bytes of the sealed packets.
-    pub sent_octets: u64,
+    pub sent_bytes: u64,
     /// Packets opened and accepted.
     pub received_packets: u64,
     /// Inner bytes of the accepted packets.
-    pub received_octets: u64,
+    pub received_bytes: u64,
 }
 
 /// All counters created by this process. Entries are never removed, and each key adds a few dozen
 /// bytes.
 #[derive(Debug, Default)]
-pub struct Registry {
+pub struct CounterRegistry {
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
     /// Counters of keys with sequential numbering, shared by all Sender-IDs.
     sequences: BTreeMap<KeyFingerprint, Arc<SenderCounter>>,
     totals: BTreeMap<KeyFingerprint, Arc<TrafficCounters>>,
 }
 
-impl Registry {
+impl CounterRegistry {
     /// Returns the IV counter for this key and Sender-ID, creating it if necessary. An existing
     /// counter keeps the IV format limit and numbering scheme that it was created with.
-    pub fn sender(
+    pub fn sender_counter(
         &mut self,
         key: KeyFingerprint,
         sender: SenderId,
         format: IvFormat,
-        numbers: Numbers,
+        numbering: SequenceNumbering,
     ) -> Arc<SenderCounter> {
-        let new = || match numbers {
-            Numbers::PerSender => Arc::new(SenderCounter::new(format.last_counter())),
-            Numbers::Sequential => {
+        let new = || match numbering {
+            SequenceNumbering::PerSender => Arc::new(SenderCounter::new(format.max_counter())),
+            SequenceNumbering::Sequential => {
                 // The 32-bit ESP sequence number must not wrap.
-                let last = format.last_counter().min(u32::MAX.into());
+                let last = format.max_counter().min(u32::MAX.into());
                 let counter = self.sequences.entry(key);
                 Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(last))))
             }
@@ -140,7 +140,7 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::esp::Numbers::{PerSender, Sequential};
+    use crate::esp::SequenceNumbering::{PerSender, Sequential};
 
     fn format(bits: u8) -> IvFormat {
         IvFormat::new(bits).expect("a width")
@@ -148,25 +148,25 @@ mod tests {
 
     #[test]
     fn counters_start_at_one_and_never_repeat() {
-        let counter = SenderCounter::new(format(24).last_counter());
+        let counter = SenderCounter::new(format(24).max_counter());
         assert_eq!(counter.reserve(3), Ok(1..4));
         assert_eq!(counter.reserve(1), Ok(4..5));
     }
 
     #[test]
     fn an_exhausted_counter_stays_exhausted_and_never_wraps() {
-        let counter = SenderCounter::new(format(32).last_counter());
+        let counter = SenderCounter::new(format(32).max_counter());
         let all = usize::try_from(u32::MAX - 1).expect("64-bit");
         assert_eq!(counter.reserve(all), Ok(1..u64::from(u32::MAX)));
         for count in [1, 2, usize::MAX] {
             assert_eq!(counter.reserve(count), Err(Exhausted));
         }
-        assert_eq!(counter.left(), 0);
+        assert_eq!(counter.remaining(), 0);
     }
 
     #[test]
     fn threads_share_a_counter_without_repeating() {
-        let counter = Arc::new(SenderCounter::new(format(24).last_counter()));
+        let counter = Arc::new(SenderCounter::new(format(24).max_counter()));
         let mut all: Vec<u64> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4)
                 .map(|_| {
@@ -191,36 +191,37 @@ mod tests {
 
     #[test]
     fn the_same_key_and_sender_get_the_same_counter() {
-        let mut registry = Registry::default();
+        let mut registry = CounterRegistry::default();
         let key = KeyFingerprint([1; 16]);
-        let first = registry.sender(key, SenderId(5), format(24), PerSender);
+        let first = registry.sender_counter(key, SenderId(5), format(24), PerSender);
         assert_eq!(first.reserve(10), Ok(1..11));
         assert_eq!(
             registry
-                .sender(key, SenderId(5), format(24), PerSender)
+                .sender_counter(key, SenderId(5), format(24), PerSender)
                 .reserve(1),
             Ok(11..12)
         );
         assert_eq!(
             registry
-                .sender(key, SenderId(6), format(24), PerSender)
+                .sender_counter(key, SenderId(6), format(24), PerSender)
                 .reserve(1),
             Ok(1..2)
         );
         assert_eq!(
             registry
-                .sender(KeyFingerprint([2; 16]), SenderId(5), format(24), PerSender)
+                .sender_counter(KeyFingerprint([2; 16]), SenderId(5), format(24), PerSender)
                 .reserve(1),
             Ok(1..2)
         );
     }
 
     #[test]
-    fn sequential_numbers_go_on_under_another_sender_id_and_never_cycle() {
-        let mut registry = Registry::default();
+    fn sequential_counter_continues_across_sender_ids_and_never_wraps() {
+        let mut registry = CounterRegistry::default();
         let key = KeyFingerprint([1; 16]);
-        let mut counter =
-            |sender, numbers| registry.sender(key, SenderId(sender), format(24), numbers);
+        let mut counter = |sender, numbering| {
+            registry.sender_counter(key, SenderId(sender), format(24), numbering)
+        };
         assert_eq!(counter(5, Sequential).reserve(10), Ok(1..11));
         assert_eq!(counter(6, Sequential).reserve(1), Ok(11..12));
         // No IV is reused even if a later policy changes the numbering scheme.

@@ -4,21 +4,21 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::suspect::{Opening, Suspect};
-use super::{Installed, InstalledSa, Outer, Queues, ReplayWindows, TrafficCounters};
+use super::suspect::{AttributionLimiter, SuspectPacket};
+use super::{InstalledPlane, InstalledSa, OuterHeader, Queues, ReplayWindows, TrafficCounters};
 use crate::drop_reason::DropReason;
 use crate::esp::delay;
-use crate::esp::open::{Envelope, open};
-use crate::esp::{Numbers, SenderId, Spi};
+use crate::esp::open::{EspHeader, open};
+use crate::esp::{SenderId, SequenceNumbering, Spi};
 use crate::ip::congestion;
-use crate::ip::flow::{Flow, number};
+use crate::ip::flow::{Flow, address_to_u128};
 use crate::ip::header::Header;
 use crate::offenders::{Offence, Offender};
 use crate::spd::{FlowCache, Verdict};
 
 /// Details of a dropped inbound packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refused {
+pub struct RejectedPacket {
     pub reason: DropReason,
     /// The packet's SPI, if its ESP header could be parsed.
     pub spi: Option<Spi>,
@@ -33,35 +33,35 @@ pub struct Inbound {
     queue: usize,
     verdicts: FlowCache<(u16, Verdict)>,
     /// Whether to accept multicast inner packets inside unicast ESP packets.
-    copies: bool,
-    tally: Option<Tally>,
-    opening: Opening,
+    unicast_copies: bool,
+    pending_totals: Option<PendingTotals>,
+    attribution_limiter: AttributionLimiter,
     /// The offender to report if the current packet is rejected.
     offender: Option<Offender>,
 }
 
 /// Traffic accepted on one SA but not yet added to its shared counters.
-struct Tally {
+struct PendingTotals {
     counters: Arc<TrafficCounters>,
     packets: u64,
-    octets: u64,
+    bytes: u64,
 }
 
 impl Inbound {
     /// Creates the inbound path for a single queue, with at most `senders` replay windows.
     pub fn new(senders: usize) -> Self {
-        Self::on_queue(Arc::new(ReplayWindows::new(senders, Queues::ONE)), 0)
+        Self::for_queue(Arc::new(ReplayWindows::new(senders, Queues::ONE)), 0)
     }
 
     /// Creates the inbound path for one of several queues that share `windows`.
-    pub fn on_queue(windows: Arc<ReplayWindows>, queue: usize) -> Self {
+    pub fn for_queue(windows: Arc<ReplayWindows>, queue: usize) -> Self {
         Self {
             windows,
             queue,
             verdicts: FlowCache::new(),
-            copies: false,
-            tally: None,
-            opening: Opening::default(),
+            unicast_copies: false,
+            pending_totals: None,
+            attribution_limiter: AttributionLimiter::default(),
             offender: None,
         }
     }
@@ -71,37 +71,39 @@ impl Inbound {
     /// Senders replicate multicast this way when the network does not support it. By default such
     /// packets are dropped, because the outer and inner destinations differ (RFC 5374 §3.1, address
     /// preservation).
-    pub fn accept_copies(&mut self, copies: bool) {
-        self.copies = copies;
+    pub fn accept_unicast_copies(&mut self, copies: bool) {
+        self.unicast_copies = copies;
     }
 
     /// Removes the replay windows of SAs that are no longer installed. This does not enable
     /// replays, because a key is never reinstalled under its old SPI.
-    pub fn retain(&mut self, installed: &Installed) {
+    pub fn retain(&mut self, installed: &InstalledPlane) {
         self.windows
-            .retain(self.queue, |owner| installed.has_windows_of(owner));
+            .retain(self.queue, |owner| installed.has_window_owner(owner));
     }
 
     /// Adds the accepted traffic to the SAs' shared counters. Call after every batch. Updates are
     /// batched because other threads write to the same counters.
-    pub fn tell_counters(&mut self) {
-        if let Some(tally) = self.tally.take() {
-            tally.counters.add_received(tally.packets, tally.octets);
+    pub fn flush_counters(&mut self) {
+        if let Some(pending) = self.pending_totals.take() {
+            pending
+                .counters
+                .add_received(pending.packets, pending.bytes);
         }
     }
 
-    fn count(&mut self, sa: &InstalledSa, octets: u64) {
-        match &mut self.tally {
-            Some(tally) if Arc::ptr_eq(&tally.counters, &sa.counters) => {
-                tally.packets += 1;
-                tally.octets += octets;
+    fn count(&mut self, sa: &InstalledSa, bytes: u64) {
+        match &mut self.pending_totals {
+            Some(pending) if Arc::ptr_eq(&pending.counters, &sa.counters) => {
+                pending.packets += 1;
+                pending.bytes += bytes;
             }
             _ => {
-                self.tell_counters();
-                self.tally = Some(Tally {
+                self.flush_counters();
+                self.pending_totals = Some(PendingTotals {
                     counters: Arc::clone(&sa.counters),
                     packets: 1,
-                    octets,
+                    bytes,
                 });
             }
         }
@@ -111,56 +113,56 @@ impl Inbound {
     #[inline]
     pub fn handle(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledPlane,
         now: Instant,
-        outer: &Outer,
+        outer: &OuterHeader,
         packet: &mut [u8],
-    ) -> Result<Range<usize>, Refused> {
-        let Some(envelope) = Envelope::parse(packet) else {
-            return Err(Refused {
+    ) -> Result<Range<usize>, RejectedPacket> {
+        let Some(esp_header) = EspHeader::parse(packet) else {
+            return Err(RejectedPacket {
                 reason: DropReason::EspMalformed,
                 spi: None,
                 offender: None,
             });
         };
-        self.open(installed, now, outer, &envelope, packet)
-            .map_err(|reason| Refused {
+        self.open(installed, now, outer, &esp_header, packet)
+            .map_err(|reason| RejectedPacket {
                 reason,
-                spi: Some(envelope.spi),
+                spi: Some(esp_header.spi),
                 offender: self.offender.take(),
             })
     }
 
     fn open(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledPlane,
         now: Instant,
-        outer: &Outer,
-        envelope: &Envelope,
+        outer: &OuterHeader,
+        esp_header: &EspHeader,
         packet: &mut [u8],
     ) -> Result<Range<usize>, DropReason> {
-        let sa = choose(installed, outer, envelope.spi)?;
-        if !sa.opens_at(now) {
+        let sa = find_sa(installed, outer, esp_header.spi)?;
+        if !sa.can_open_at(now) {
             return Err(DropReason::SecurityAssociationExpired);
         }
         if sa.encapsulation != outer.encapsulation {
             return Err(DropReason::WrongEncapsulation);
         }
-        let (sender, counter) = sa.iv.read(envelope.iv);
+        let (sender, counter) = sa.iv.read(esp_header.iv);
         if sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
         }
         // Sequential SAs use one replay window, because the sequence numbers continue when the
         // Sender-ID changes.
-        let (window_of, number) = match sa.numbers {
-            Numbers::PerSender => (sender, counter),
-            Numbers::Sequential => (SenderId(0), envelope.sequence().into()),
+        let (window_sender, number) = match sa.numbering {
+            SequenceNumbering::PerSender => (sender, counter),
+            SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence().into()),
         };
         let mut replay = sa
             .anti_replay
             .sender_window
-            .then(|| self.windows.of(window_of));
-        let suspect = || Suspect {
+            .then(|| self.windows.table_for(window_sender));
+        let suspect = || SuspectPacket {
             installed,
             sa,
             sender,
@@ -168,10 +170,10 @@ impl Inbound {
             now,
         };
         if let Some(replay) = &mut replay
-            && !replay.check(sa.windows, window_of, number)
+            && !replay.check(sa.windows, window_sender, number)
         {
-            if self.opening.allows(now) {
-                self.offender = suspect().repeated(envelope, packet);
+            if self.attribution_limiter.try_acquire(now) {
+                self.offender = suspect().attribute_replay(esp_header, packet);
             }
             return Err(DropReason::Replayed);
         }
@@ -179,7 +181,7 @@ impl Inbound {
         let opened = open(
             &*sa.aead,
             sa.salt,
-            envelope,
+            esp_header,
             sa.family,
             window.is_some(),
             packet,
@@ -195,16 +197,16 @@ impl Inbound {
                 } else {
                     Offence::TooNew
                 };
-                self.offender = Some(suspect().sender_of(packet, &opened, offence));
+                self.offender = Some(suspect().to_offender(packet, &opened, offence));
                 return Err(DropReason::OutsideTimeWindow);
             }
         }
         // Update the replay window only now that the counter is authenticated.
-        let repeated = replay
+        let replayed = replay
             .as_mut()
-            .is_some_and(|replay| !replay.accept(sa.windows, window_of, number));
+            .is_some_and(|replay| !replay.accept(sa.windows, window_sender, number));
         drop(replay);
-        if repeated {
+        if replayed {
             return Err(DropReason::Replayed);
         }
         let inner = packet
@@ -214,15 +216,15 @@ impl Inbound {
         if header.family != sa.family {
             return Err(DropReason::InnerMalformed);
         }
-        let copy = self.copies && header.destination.is_multicast();
+        let copy = self.unicast_copies && header.destination.is_multicast();
         if header.source != outer.source || (header.destination != outer.destination && !copy) {
             return Err(DropReason::AddressMismatch);
         }
-        self.check_selectors(installed, sa, &Flow::of(&header))?;
+        self.check_selectors(installed, sa, &Flow::from_header(&header))?;
         let field = congestion::combine(header.traffic_class, outer.traffic_class)
             .ok_or(DropReason::IllegalCongestionMark)?;
         if field != header.traffic_class & 0b11 {
-            congestion::set(inner, field);
+            congestion::set_ecn(inner, field);
         }
         self.count(sa, header.total_length as u64);
         // Strip any traffic flow confidentiality padding after the inner packet (RFC 4303 §2.7).
@@ -233,18 +235,18 @@ impl Inbound {
     /// step 4).
     fn check_selectors(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledPlane,
         sa: &InstalledSa,
         flow: &Flow,
     ) -> Result<(), DropReason> {
         let search = || installed.access_list().lookup_in_group(flow, sa.group);
-        let (group, cached) = self
-            .verdicts
-            .get_or(installed.generation(), flow, || (sa.group, search()));
+        let (group, cached) =
+            self.verdicts
+                .get_or_insert_with(installed.generation(), flow, || (sa.group, search()));
         let verdict = if group == sa.group { cached } else { search() };
         match verdict {
             Verdict::Protect { association, .. } if association == sa.association => Ok(()),
-            _ if installed.allows_by_other_list(flow, sa) => Ok(()),
+            _ if installed.is_allowed_in_transition(flow, sa) => Ok(()),
             _ => Err(DropReason::SelectorMismatch),
         }
     }
@@ -252,9 +254,9 @@ impl Inbound {
 
 /// Finds the SA for `spi`. Groups allocate SPIs independently, so a collision is resolved by
 /// matching the outer addresses, which equal the inner addresses, against each group's rules.
-fn choose<'i>(
-    installed: &'i Installed,
-    outer: &Outer,
+fn find_sa<'i>(
+    installed: &'i InstalledPlane,
+    outer: &OuterHeader,
     spi: Spi,
 ) -> Result<&'i InstalledSa, DropReason> {
     let family = outer.family();
@@ -264,7 +266,10 @@ fn choose<'i>(
         [only] if only.family == family => Ok(only),
         [_] => Err(DropReason::UnknownSpi),
         several => {
-            let (source, destination) = (number(outer.source), number(outer.destination));
+            let (source, destination) = (
+                address_to_u128(outer.source),
+                address_to_u128(outer.destination),
+            );
             let list = installed.access_list();
             let of_family = || several.iter().filter(|sa| sa.family == family);
             of_family()

@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{Registry, SenderCounter, TrafficCounters, WindowOwner};
+use super::{CounterRegistry, SenderCounter, TrafficCounters, WindowOwner};
 use crate::data_plane::{AntiReplay, DataPlane, Direction, Pseudotime, SecurityAssociation};
 use crate::esp::iv::IvFormat;
-use crate::esp::{AeadProvider, Encapsulation, Layout, Numbers, PacketAead, SenderId, Spi};
+use crate::esp::{
+    AeadProvider, Encapsulation, Layout, PacketAead, SenderId, SequenceNumbering, Spi,
+};
 use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::spd::{AccessList, Verdict};
 
 /// Minimum MTU of the TUN device. Below 1280, the kernel disables IPv6 on the device and rejects
 /// IPv6 routes to it. Packets that exceed the path MTU are fragmented or trigger an ICMP error.
-const LEAST_TUN_MTU: u16 = 1280;
+const MIN_TUN_MTU: u16 = 1280;
 
 /// The reason that a data plane was rejected. The previous data plane stays active.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,12 +59,12 @@ pub struct InstalledSa {
     pub counters: Arc<TrafficCounters>,
     pub anti_replay: AntiReplay,
     /// The ESP sequence numbering scheme.
-    pub numbers: Numbers,
+    pub numbering: SequenceNumbering,
     /// The lookup key for this SA's replay windows.
     pub windows: WindowOwner,
     /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
-    volume: u64,
+    byte_limit: u64,
     activate_at: Instant,
     stop_sending_at: Instant,
     delete_at: Instant,
@@ -71,7 +73,7 @@ pub struct InstalledSa {
 impl InstalledSa {
     fn new(
         sa: &SecurityAssociation,
-        registry: &mut Registry,
+        registry: &mut CounterRegistry,
         provider: &dyn AeadProvider,
     ) -> Result<Self, InstallError> {
         let error = |sender_id| InstallError::SenderId {
@@ -87,7 +89,12 @@ impl InstalledSa {
         let mut senders: Vec<_> = sa
             .sender_ids
             .iter()
-            .map(|&sender| (sender, registry.sender(key, sender, iv, sa.key.numbers())))
+            .map(|&sender| {
+                (
+                    sender,
+                    registry.sender_counter(key, sender, iv, sa.key.numbering()),
+                )
+            })
             .collect();
         // Sender-IDs are granted consecutively, so this puts each at the index of the queue on
         // which peers receive it ([`Queues::for_sender`]). A flow then stays on the same queue in
@@ -105,10 +112,10 @@ impl InstalledSa {
             senders,
             counters: registry.totals(key),
             anti_replay: sa.anti_replay,
-            numbers: sa.key.numbers(),
+            numbering: sa.key.numbering(),
             windows: WindowOwner::new(sa.spi, key),
             encapsulation: sa.encapsulation,
-            volume: sa.volume.unwrap_or(u64::MAX),
+            byte_limit: sa.byte_limit.unwrap_or(u64::MAX),
             activate_at: sa.activate_at,
             stop_sending_at: sa.stop_sending_at,
             delete_at: sa.delete_at,
@@ -131,20 +138,20 @@ impl InstalledSa {
 
     /// Returns whether `bytes` more can be sealed within the SA's volume limit.
     #[inline]
-    pub fn has_room(&self, octets: usize) -> bool {
-        let sealed = self.counters.sent_octets.load(Ordering::Relaxed);
-        sealed.saturating_add(octets as u64) <= self.volume
+    pub fn has_volume_for(&self, bytes: usize) -> bool {
+        let sealed = self.counters.sent_bytes.load(Ordering::Relaxed);
+        sealed.saturating_add(bytes as u64) <= self.byte_limit
     }
 
     /// Returns whether the SA may be used for sending at `now`.
     #[inline]
-    pub fn seals_at(&self, now: Instant) -> bool {
+    pub fn can_seal_at(&self, now: Instant) -> bool {
         self.activate_at <= now && now < self.stop_sending_at && now < self.delete_at
     }
 
     /// Returns whether the SA may be used for receiving at `now`.
     #[inline]
-    pub fn opens_at(&self, now: Instant) -> bool {
+    pub fn can_open_at(&self, now: Instant) -> bool {
         now < self.delete_at
     }
 }
@@ -157,11 +164,11 @@ struct InstalledGroup {
 
 /// A compiled data plane, with expanded keys, flattened rules, and SAs sorted for inbound and
 /// outbound lookup.
-pub struct Installed {
+pub struct InstalledPlane {
     generation: u64,
     access_list: AccessList,
     /// The inactive access lists of ongoing transitions, each with its group index.
-    other_lists: Vec<(u16, AccessList)>,
+    transition_lists: Vec<(u16, AccessList)>,
     groups: Vec<InstalledGroup>,
     by_spi: Vec<InstalledSa>,
     /// Indices into `by_spi` of the SAs usable for sending. Sorted by group, association and
@@ -173,13 +180,13 @@ pub struct Installed {
 
 type SealingKey = (u16, u16, Family);
 
-impl Installed {
+impl InstalledPlane {
     /// Returns an empty data plane, which drops every packet.
     pub fn empty(link_mtu: u16) -> Self {
         Self {
             generation: 0,
             access_list: AccessList::default(),
-            other_lists: Vec::new(),
+            transition_lists: Vec::new(),
             groups: Vec::new(),
             by_spi: Vec::new(),
             sealing: Vec::new(),
@@ -193,7 +200,7 @@ impl Installed {
         plane: &DataPlane,
         generation: u64,
         link_mtu: u16,
-        registry: &mut Registry,
+        registry: &mut CounterRegistry,
         provider: &dyn AeadProvider,
     ) -> Result<Self, InstallError> {
         if u16::try_from(plane.groups.len()).is_err() {
@@ -238,7 +245,7 @@ impl Installed {
         });
         let inner_mtu = by_spi
             .iter()
-            .map(|sa| largest_inner(link_mtu, sa.layout(), sa.family, sa.encapsulation))
+            .map(|sa| max_inner_len(link_mtu, sa.layout(), sa.family, sa.encapsulation))
             .min()
             .unwrap_or(smallest_inner_mtu(link_mtu));
         Ok(Self {
@@ -247,10 +254,10 @@ impl Installed {
                 &plane.local_bypass,
                 plane.groups.iter().map(|group| group.rules.as_slice()),
             ),
-            other_lists: (0..)
+            transition_lists: (0..)
                 .zip(&plane.groups)
                 .filter_map(|(index, group)| {
-                    let rules = group.other_list.as_deref()?;
+                    let rules = group.transition_rules.as_deref()?;
                     Some((index, AccessList::new([], [rules])))
                 })
                 .collect(),
@@ -286,30 +293,31 @@ impl Installed {
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
-            ours => self.by_other_lists(flow).next().unwrap_or(ours),
+            ours => self.transition_verdicts(flow).next().unwrap_or(ours),
         }
     }
 
     /// Returns whether a transition list maps `flow` to `sa`. A peer may switch access lists
     /// slightly earlier or later than this member.
-    pub fn allows_by_other_list(&self, flow: &Flow, sa: &InstalledSa) -> bool {
-        let wanted = Verdict::Protect {
+    pub fn is_allowed_in_transition(&self, flow: &Flow, sa: &InstalledSa) -> bool {
+        let expected = Verdict::Protect {
             group: sa.group,
             association: sa.association,
         };
-        self.by_other_lists(flow).any(|verdict| verdict == wanted)
+        self.transition_verdicts(flow)
+            .any(|verdict| verdict == expected)
     }
 
     /// Returns the `Protect` verdicts of the transition lists for `flow`.
-    fn by_other_lists(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
-        self.other_lists.iter().filter_map(|&(group, ref list)| {
-            match list.lookup_in_group(flow, 0) {
+    fn transition_verdicts(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
+        self.transition_lists
+            .iter()
+            .filter_map(|&(group, ref list)| match list.lookup_in_group(flow, 0) {
                 Verdict::Protect { association, .. } => {
                     Some(Verdict::Protect { group, association })
                 }
-                Verdict::Clear | Verdict::NoRule => None,
-            }
-        })
+                Verdict::Plaintext | Verdict::NoRule => None,
+            })
     }
 
     /// Returns all SAs, sorted by SPI.
@@ -325,7 +333,7 @@ impl Installed {
     /// Returns the MTU of the TUN device: the largest inner packet that every SA carries, but at
     /// least the IPv6 minimum MTU.
     pub fn inner_mtu(&self) -> u16 {
-        self.inner_mtu.max(LEAST_TUN_MTU)
+        self.inner_mtu.max(MIN_TUN_MTU)
     }
 
     /// Returns the SAs with this SPI, at most one per group.
@@ -338,7 +346,7 @@ impl Installed {
     }
 
     /// Returns whether `owner` identifies the replay windows of an installed SA.
-    pub(super) fn has_windows_of(&self, owner: WindowOwner) -> bool {
+    pub(super) fn has_window_owner(&self, owner: WindowOwner) -> bool {
         self.by_spi(owner.spi())
             .iter()
             .any(|sa| sa.windows == owner)
@@ -369,7 +377,7 @@ impl Installed {
     /// Returns the SA to send with at `now`: the most recently activated of the active SAs
     /// (RFC 9838 §2.4.1.4).
     #[inline]
-    pub fn sealing(
+    pub fn outbound_sa(
         &self,
         group: u16,
         association: u16,
@@ -382,7 +390,7 @@ impl Installed {
             .iter()
             .take_while(|(other, _)| *other == key)
             .filter_map(|(_, at)| self.by_spi.get(*at))
-            .find(|sa| sa.seals_at(now))
+            .find(|sa| sa.can_seal_at(now))
     }
 }
 
@@ -390,10 +398,15 @@ impl Installed {
 /// header.
 fn smallest_inner_mtu(link_mtu: u16) -> u16 {
     let layout = Layout { delay_header: true };
-    largest_inner(link_mtu, layout, Family::V6, Encapsulation::Udp)
+    max_inner_len(link_mtu, layout, Family::V6, Encapsulation::Udp)
 }
 
-fn largest_inner(link_mtu: u16, layout: Layout, family: Family, form: Encapsulation) -> u16 {
-    let inner = layout.largest_inner(link_mtu.into(), family, form);
+fn max_inner_len(
+    link_mtu: u16,
+    layout: Layout,
+    family: Family,
+    encapsulation: Encapsulation,
+) -> u16 {
+    let inner = layout.max_inner_len(link_mtu.into(), family, encapsulation);
     u16::try_from(inner).unwrap_or(u16::MAX)
 }

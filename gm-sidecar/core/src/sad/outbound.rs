@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::black_hole::{Advice, LARGE, Segment, Stalls};
+use super::black_hole::{BlackHoleDetector, LARGE_PACKET_THRESHOLD, Segment, SegmentAction};
 use super::burst::Bursts;
-use super::icmp_rate_limit::{Answers, IPV6_ALWAYS};
-use super::pmtu_probes::Questions;
-use super::send_stats::Ledger;
-use super::{Carrier, Installed, InstalledSa, Route, SenderCounter};
+use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
+use super::pmtu_probes::PmtuProbes;
+use super::send_stats::SendStats;
+use super::{InstalledPlane, InstalledSa, PacketSink, Route, SenderCounter};
 use crate::drop_reason::{DropCounters, DropReason};
 use crate::esp::seal::Sealer;
 use crate::ip::Family;
@@ -26,7 +26,7 @@ use crate::ip::{mss, protocol};
 use crate::spd::{FlowCache, Verdict};
 
 /// Maximum length of an IP packet in bytes.
-const LARGEST_PACKET: usize = 65_535;
+const MAX_PACKET_LEN: usize = 65_535;
 
 /// The result of processing a packet from the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,24 +36,24 @@ pub enum Outcome {
     Dropped(DropReason),
     /// An IGMP or MLD message that matches no rule. It is not counted as a drop, because the TUN
     /// link has no multicast routers.
-    Unheard,
+    Ignored,
 }
 
 /// The sending half of the packet path; owned by one thread.
 pub struct Outbound {
     bursts: Bursts,
     verdicts: FlowCache<Verdict>,
-    spreads: u32,
+    source_ports: u32,
     queue: usize,
-    ledger: Ledger,
-    stalls: Stalls,
-    questions: Questions,
-    answers: Answers,
+    stats: SendStats,
+    black_holes: BlackHoleDetector,
+    pmtu_probes: PmtuProbes,
+    icmp_errors: IcmpRateLimiter,
     datagram: Box<[u8]>,
 }
 
 /// Parameters shared by all ESP packets produced from one TUN packet.
-struct Sealing<'a> {
+struct SealContext<'a> {
     sa: &'a InstalledSa,
     /// The IV counter of the Sender-ID in `sealer`.
     counter: &'a SenderCounter,
@@ -62,53 +62,53 @@ struct Sealing<'a> {
     /// Hash of the inner flow.
     flow: u64,
     /// Path MTU for outer packets, in bytes.
-    outer: u16,
+    outer_mtu: u16,
     /// Path MTU for inner packets, in bytes.
-    largest: usize,
+    inner_mtu: usize,
 }
 
-impl Sealing<'_> {
+impl SealContext<'_> {
     /// Returns the inner MTU that corresponds to `outer_mtu`.
-    fn inner(&self, outer: u16) -> usize {
+    fn inner_mtu_for(&self, outer_mtu: u16) -> usize {
         self.sa
             .layout()
-            .largest_inner(outer.into(), self.sa.family, self.sa.encapsulation)
+            .max_inner_len(outer_mtu.into(), self.sa.family, self.sa.encapsulation)
     }
 }
 
 impl Outbound {
     /// Creates an outbound path that counts drops in `drops` and spreads flows over `source_ports`
     /// UDP source ports.
-    pub fn new(drops: Arc<DropCounters>, spreads: u32) -> Self {
+    pub fn new(drops: Arc<DropCounters>, source_ports: u32) -> Self {
         Self {
             bursts: Bursts::new(),
             verdicts: FlowCache::new(),
-            spreads: spreads.max(1),
+            source_ports: source_ports.max(1),
             queue: 0,
-            ledger: Ledger::new(drops),
-            stalls: Stalls::new(),
-            questions: Questions::new(),
-            answers: Answers::new(),
-            datagram: vec![0; LARGEST_PACKET].into_boxed_slice(),
+            stats: SendStats::new(drops),
+            black_holes: BlackHoleDetector::new(),
+            pmtu_probes: PmtuProbes::new(),
+            icmp_errors: IcmpRateLimiter::new(),
+            datagram: vec![0; MAX_PACKET_LEN].into_boxed_slice(),
         }
     }
 
     /// Sets the queue index, which selects the Sender-ID to seal with. The default is 0.
-    pub fn on_queue(self, queue: usize) -> Self {
+    pub fn with_queue(self, queue: usize) -> Self {
         Self { queue, ..self }
     }
 
     /// Returns the number of packets and inner bytes sent since the last call.
     pub fn take_totals(&mut self) -> (u64, u64) {
         (
-            std::mem::take(&mut self.ledger.sent_packets),
-            std::mem::take(&mut self.ledger.sent_octets),
+            std::mem::take(&mut self.stats.sent_packets),
+            std::mem::take(&mut self.stats.sent_bytes),
         )
     }
 
     /// Records `mtu` as the outer path MTU to `destination`.
-    pub fn learn_path(&mut self, destination: IpAddr, octets: u16, now: Instant) {
-        self.ledger.paths.learn(destination, octets, now);
+    pub fn learn_path_mtu(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
+        self.stats.paths.learn(destination, mtu, now);
     }
 
     /// Processes one read from the TUN device: a virtio header followed by a packet. May modify the
@@ -116,74 +116,76 @@ impl Outbound {
     #[inline]
     pub fn handle(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledPlane,
         now: Instant,
         read: &mut [u8],
-        carrier: &mut dyn Carrier,
+        sink: &mut dyn PacketSink,
     ) -> Outcome {
-        match self.seal(installed, now, read, carrier) {
+        match self.seal(installed, now, read, sink) {
             Ok(packets) => Outcome::Sealed(packets),
-            Err(DropReason::NoPolicy) if is_report(read) => Outcome::Unheard,
+            Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => Outcome::Ignored,
             Err(reason) => {
-                self.ledger.drops.add(reason, 1);
+                self.stats.drops.add(reason, 1);
                 Outcome::Dropped(reason)
             }
         }
     }
 
     /// Sends all pending bursts.
-    pub fn flush(&mut self, now: Instant, carrier: &mut dyn Carrier) {
-        self.bursts
-            .leave(|burst| self.ledger.send(burst, now, carrier));
+    pub fn flush(&mut self, now: Instant, sink: &mut dyn PacketSink) {
+        self.bursts.flush(|burst| self.stats.send(burst, now, sink));
     }
 
     fn seal(
         &mut self,
-        installed: &Installed,
+        installed: &InstalledPlane,
         now: Instant,
         read: &mut [u8],
-        carrier: &mut dyn Carrier,
+        sink: &mut dyn PacketSink,
     ) -> Result<usize, DropReason> {
         let malformed = DropReason::OutboundMalformed;
         let (head, packet) = read
-            .split_first_chunk_mut::<{ virtio::LENGTH }>()
+            .split_first_chunk_mut::<{ virtio::HEADER_LEN }>()
             .ok_or(malformed)?;
         let virtio = VirtioHeader::parse(head).ok_or(malformed)?;
         let header = Header::parse(packet).map_err(|_| malformed)?;
         if header.total_length != packet.len() {
             return Err(malformed);
         }
-        let mut sealing = self.judge(installed, now, &header)?;
+        let mut context = self.classify(installed, now, &header)?;
         if virtio.segmentation == Segmentation::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
-            mss::clamp(packet, &header, sealing.largest);
+            mss::clamp(packet, &header, context.inner_mtu);
             if header.protocol == protocol::TCP
-                && packet.len() > LARGE
-                && let Some(pieces) = self.look(&mut sealing, now, packet, &header)
-                && let Some(segments) = Segments::of_lone_tcp(packet, &header, pieces)
+                && packet.len() > LARGE_PACKET_THRESHOLD
+                && let Some(probe_size) = self.check_black_hole(&mut context, now, packet, &header)
+                && let Some(segments) = Segments::from_oversized_tcp(packet, &header, probe_size)
             {
-                return self.push_segments(&sealing, now, carrier, &segments);
+                return self.push_segments(&context, now, sink, &segments);
             }
-            return self.lone(&sealing, now, packet, &header, carrier);
+            return self.seal_single(&context, now, packet, &header, sink);
         }
-        let watched = header.protocol == protocol::TCP && usize::from(virtio.segment_size) > LARGE;
-        let pieces = if watched {
-            self.look(&mut sealing, now, packet, &header)
+        let is_large_tcp = header.protocol == protocol::TCP
+            && usize::from(virtio.segment_size) > LARGE_PACKET_THRESHOLD;
+        let probe_size = if is_large_tcp {
+            self.check_black_hole(&mut context, now, packet, &header)
         } else {
             None
         };
-        let largest = pieces.unwrap_or(sealing.largest);
-        let segments = Segments::new(packet, &header, &virtio, largest).map_err(|_| malformed)?;
-        if segments.length(0) <= largest {
-            return self.push_segments(&sealing, now, carrier, &segments);
+        let mtu = probe_size.unwrap_or(context.inner_mtu);
+        let segments = Segments::new(packet, &header, &virtio, mtu).map_err(|_| malformed)?;
+        if segments.length(0) <= mtu {
+            return self.push_segments(&context, now, sink, &segments);
         }
         // The UDP segments exceed the path MTU, so handle each as a separate oversized packet.
         let mut datagram = std::mem::take(&mut self.datagram);
-        let sealed = (0..segments.count()).try_fold(0, |sum, at| {
-            let datagram = datagram.get_mut(..segments.length(at)).ok_or(malformed)?;
-            segments.write(at, datagram);
+        let sealed = (0..segments.count()).try_fold(0, |sum, index| {
+            let datagram = datagram
+                .get_mut(..segments.length(index))
+                .ok_or(malformed)?;
+            segments.write(index, datagram);
             let header = Header::parse(datagram).map_err(|_| malformed)?;
-            Ok(sum + self.lone(&sealing, now, datagram, &header, carrier)?)
+            Ok(sum + self.seal_single(&context, now, datagram, &header, sink)?)
         });
         self.datagram = datagram;
         sealed
@@ -192,54 +194,57 @@ impl Outbound {
     /// Runs MTU black hole detection on a TCP packet. Returns the inner size to split the packet
     /// into, if any.
     #[inline]
-    fn look(
+    fn check_black_hole(
         &mut self,
-        sealing: &mut Sealing<'_>,
+        context: &mut SealContext<'_>,
         now: Instant,
         packet: &[u8],
         header: &Header,
     ) -> Option<usize> {
-        let segment = Segment::read(packet, header)?;
-        match self
-            .stalls
-            .look(sealing.flow, segment, (header.family, sealing.outer), now)
-        {
-            Advice::Whole => None,
-            Advice::InPieces(outer) => Some(sealing.inner(outer)),
-            Advice::Learn(outer) => {
-                self.learn_path(header.destination, outer, now);
-                (sealing.outer, sealing.largest) = (outer, sealing.inner(outer));
+        let segment = Segment::parse(packet, header)?;
+        match self.black_holes.observe(
+            context.flow,
+            segment,
+            (header.family, context.outer_mtu),
+            now,
+        ) {
+            SegmentAction::SendWhole => None,
+            SegmentAction::Split(outer_mtu) => Some(context.inner_mtu_for(outer_mtu)),
+            SegmentAction::LowerMtu(outer_mtu) => {
+                self.learn_path_mtu(header.destination, outer_mtu, now);
+                (context.outer_mtu, context.inner_mtu) =
+                    (outer_mtu, context.inner_mtu_for(outer_mtu));
                 None
             }
         }
     }
 
     /// Looks up the policy, SA and route for a packet, or returns the reason to drop it.
-    fn judge<'a>(
+    fn classify<'a>(
         &mut self,
-        installed: &'a Installed,
+        installed: &'a InstalledPlane,
         now: Instant,
         header: &Header,
-    ) -> Result<Sealing<'a>, DropReason> {
-        let mut flow = Flow::of(header);
+    ) -> Result<SealContext<'a>, DropReason> {
+        let mut flow = Flow::from_header(header);
         let verdict = self
             .verdicts
-            .get_or(installed.generation(), &flow, || installed.lookup(&flow));
+            .get_or_insert_with(installed.generation(), &flow, || installed.lookup(&flow));
         let (group, association) = match verdict {
             Verdict::Protect { group, association } => (group, association),
-            Verdict::Clear => return Err(DropReason::PolicyClear),
+            Verdict::Plaintext => return Err(DropReason::PolicyPlaintext),
             Verdict::NoRule => return Err(DropReason::NoPolicy),
         };
         if !installed.may_send(group) {
             return Err(DropReason::ReceiveOnly);
         }
         let sa = installed
-            .sealing(group, association, header.family, now)
+            .outbound_sa(group, association, header.family, now)
             .ok_or(DropReason::NoSecurityAssociation)?;
         let (sender, counter) = sa
             .sender(self.queue)
             .ok_or(DropReason::NoSecurityAssociation)?;
-        if !sa.has_room(header.total_length) {
+        if !sa.has_volume_for(header.total_length) {
             return Err(DropReason::VolumeExhausted);
         }
         let pseudotime = match sa.anti_replay.time_window {
@@ -257,16 +262,18 @@ impl Outbound {
         }
         let hash = flow.hash();
         let link = installed.link_mtu();
-        let path = self.ledger.paths.get(flow.destination, now);
-        let outer = path.map_or(link, |path| path.min(link));
-        let asks = !header.dont_fragment
+        let path = self.stats.paths.get(flow.destination, now);
+        let outer_mtu = path.map_or(link, |path| path.min(link));
+        let is_probe = !header.dont_fragment
             && path.is_none()
-            && header.total_length > LARGE
-            && self.questions.is_due(header.destination, now);
-        Ok(Sealing {
-            largest: sa
-                .layout()
-                .largest_inner(usize::from(outer), header.family, sa.encapsulation),
+            && header.total_length > LARGE_PACKET_THRESHOLD
+            && self.pmtu_probes.is_due(header.destination, now);
+        Ok(SealContext {
+            inner_mtu: sa.layout().max_inner_len(
+                usize::from(outer_mtu),
+                header.family,
+                sa.encapsulation,
+            ),
             sealer: Sealer {
                 spi: sa.spi,
                 salt: sa.salt,
@@ -283,31 +290,31 @@ impl Outbound {
                 group_id: installed.group_id(group),
                 traffic_class: header.traffic_class,
                 hop_limit: header.hop_limit,
-                spread: (hash >> 32) as u32 % self.spreads,
-                dont_fragment: header.dont_fragment || asks,
-                in_fragments: false,
+                source_port_index: (hash >> 32) as u32 % self.source_ports,
+                dont_fragment: header.dont_fragment || is_probe,
+                fragment_outer: false,
             },
             flow: hash,
-            outer,
+            outer_mtu,
             counter,
             sa,
         })
     }
 
     /// Seals a non-GSO packet. An oversized packet is segmented, fragmented or dropped.
-    fn lone(
+    fn seal_single(
         &mut self,
-        sealing: &Sealing<'_>,
+        context: &SealContext<'_>,
         now: Instant,
         packet: &[u8],
         header: &Header,
-        carrier: &mut dyn Carrier,
+        sink: &mut dyn PacketSink,
     ) -> Result<usize, DropReason> {
-        if packet.len() <= sealing.largest {
+        if packet.len() <= context.inner_mtu {
             return self.push(
-                sealing,
+                context,
                 now,
-                carrier,
+                sink,
                 1,
                 |_| packet.len(),
                 |_, out| out.copy_from_slice(packet),
@@ -315,45 +322,47 @@ impl Outbound {
         }
         // Split oversized TCP segments instead of dropping them, so that the connection works even
         // if the ICMP error is lost.
-        if let Some(segments) = Segments::of_lone_tcp(packet, header, sealing.largest) {
-            if header.dont_fragment && !is_least(packet, header) {
-                let largest = sealing.largest;
-                self.answers.too_big(packet, header, largest, now, carrier);
+        if let Some(segments) = Segments::from_oversized_tcp(packet, header, context.inner_mtu) {
+            if header.dont_fragment && !is_within_ipv6_min_mtu(packet, header) {
+                let mtu = context.inner_mtu;
+                self.icmp_errors
+                    .send_too_big(packet, header, mtu, now, sink);
             }
-            return self.push_segments(sealing, now, carrier, &segments);
+            return self.push_segments(context, now, sink, &segments);
         }
-        if is_least(packet, header) {
+        if is_within_ipv6_min_mtu(packet, header) {
             let route = Route {
-                in_fragments: true,
-                ..sealing.route
+                fragment_outer: true,
+                ..context.route
             };
-            let sealing = Sealing { route, ..*sealing };
+            let context = SealContext { route, ..*context };
             return self.push(
-                &sealing,
+                &context,
                 now,
-                carrier,
+                sink,
                 1,
                 |_| packet.len(),
                 |_, out| out.copy_from_slice(packet),
             );
         }
         if header.dont_fragment {
-            let largest = sealing.largest;
-            self.answers.too_big(packet, header, largest, now, carrier);
+            let mtu = context.inner_mtu;
+            self.icmp_errors
+                .send_too_big(packet, header, mtu, now, sink);
             return Err(DropReason::TooBig);
         }
         // Fragment before sealing, so that each fragment is authenticated separately
         // (RFC 4301 §8.2).
         let fragments =
-            Fragments::new(packet, header, sealing.largest).map_err(|_| DropReason::TooBig)?;
+            Fragments::new(packet, header, context.inner_mtu).map_err(|_| DropReason::TooBig)?;
         self.push(
-            sealing,
+            context,
             now,
-            carrier,
+            sink,
             fragments.count(),
-            |at| fragments.length(at),
-            |at, out| {
-                fragments.write(at, out);
+            |index| fragments.length(index),
+            |index, out| {
+                fragments.write(index, out);
             },
         )
     }
@@ -361,19 +370,19 @@ impl Outbound {
     #[inline]
     fn push_segments(
         &mut self,
-        sealing: &Sealing<'_>,
+        context: &SealContext<'_>,
         now: Instant,
-        carrier: &mut dyn Carrier,
+        sink: &mut dyn PacketSink,
         segments: &Segments<'_>,
     ) -> Result<usize, DropReason> {
         self.push(
-            sealing,
+            context,
             now,
-            carrier,
+            sink,
             segments.count(),
-            |at| segments.length(at),
-            |at, out| {
-                segments.write(at, out);
+            |index| segments.length(index),
+            |index, out| {
+                segments.write(index, out);
             },
         )
     }
@@ -383,45 +392,45 @@ impl Outbound {
     #[inline]
     fn push(
         &mut self,
-        sealing: &Sealing<'_>,
+        context: &SealContext<'_>,
         now: Instant,
-        carrier: &mut dyn Carrier,
+        sink: &mut dyn PacketSink,
         count: usize,
         length: impl Fn(usize) -> usize,
         write: impl Fn(usize, &mut [u8]),
     ) -> Result<usize, DropReason> {
-        let counters = sealing
+        let counters = context
             .counter
             .reserve(count)
             .map_err(|_| DropReason::CounterExhausted)?;
-        let layout = sealing.sealer.layout();
-        let mut octets = 0;
-        for (at, counter) in counters.enumerate() {
-            let inner = length(at);
+        let layout = context.sealer.layout();
+        let mut bytes = 0;
+        for (index, counter) in counters.enumerate() {
+            let inner = length(index);
             let sealed = layout.sealed_length(inner);
-            let burst = self.bursts.board(&sealing.route, sealed, |burst| {
-                self.ledger.send(burst, now, carrier)
+            let burst = self.bursts.burst_for(&context.route, sealed, |burst| {
+                self.stats.send(burst, now, sink)
             });
-            let slot = burst.slot(sealed, inner);
-            write(at, &mut slot[layout.inner_offset()..][..inner]);
-            sealing.sealer.seal(&*sealing.sa.aead, counter, inner, slot);
-            octets += inner as u64;
+            let slot = burst.append_slot(sealed, inner);
+            write(index, &mut slot[layout.inner_offset()..][..inner]);
+            context.sealer.seal(&*context.sa.aead, counter, inner, slot);
+            bytes += inner as u64;
         }
-        sealing.sa.counters.add_sent(count as u64, octets);
+        context.sa.counters.add_sent(count as u64, bytes);
         Ok(count)
     }
 }
 
 /// Returns whether this is an IPv6 packet within the minimum MTU, which its sender cannot be asked
 /// to shrink.
-fn is_least(packet: &[u8], header: &Header) -> bool {
-    header.family == Family::V6 && packet.len() <= IPV6_ALWAYS
+fn is_within_ipv6_min_mtu(packet: &[u8], header: &Header) -> bool {
+    header.family == Family::V6 && packet.len() <= IPV6_MIN_MTU
 }
 
 /// Returns whether a read from the TUN device contains an IGMP or MLD message.
 #[cold]
-fn is_report(read: &[u8]) -> bool {
-    read.get(virtio::LENGTH..).is_some_and(|packet| {
+fn is_igmp_or_mld(read: &[u8]) -> bool {
+    read.get(virtio::HEADER_LEN..).is_some_and(|packet| {
         Header::parse(packet).is_ok_and(|header| is_membership_report(packet, &header))
     })
 }

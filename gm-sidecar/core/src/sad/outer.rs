@@ -7,14 +7,14 @@ use crate::ip::Family;
 
 /// The fields of a received packet's outer headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outer {
+pub struct OuterHeader {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub traffic_class: u8,
     pub encapsulation: Encapsulation,
 }
 
-impl Outer {
+impl OuterHeader {
     pub(super) fn family(&self) -> Family {
         match self.destination {
             IpAddr::V4(_) => Family::V4,

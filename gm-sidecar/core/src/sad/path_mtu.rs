@@ -3,16 +3,16 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::ip::flow::number;
+use crate::ip::flow::address_to_u128;
 
 /// Maximum number of cached destinations.
-const PATHS: usize = 64;
+const MAX_PATHS: usize = 64;
 /// Time after which a cached path MTU expires, because the MTU may have increased (RFC 1191 §6.3).
-const LIFETIME: Duration = Duration::from_secs(600);
+const ENTRY_LIFETIME: Duration = Duration::from_secs(600);
 /// Lower bounds for learned path MTUs. The IPv4 minimum of RFC 791 would leave no space for an
 /// inner packet, and every IPv6 link carries 1280 bytes (RFC 8200 §5).
-const FLOOR_V4: u16 = 552;
-const FLOOR_V6: u16 = 1280;
+const MIN_MTU_V4: u16 = 552;
+const MIN_MTU_V6: u16 = 1280;
 
 /// A small cache of outer path MTUs by destination.
 #[derive(Debug, Default)]
@@ -23,24 +23,21 @@ pub struct PathMtu {
 impl PathMtu {
     /// Records the path MTU to `destination`, evicting the oldest entry if the cache is full. An
     /// entry can only be lowered, so an increase takes effect after the entry expires.
-    pub fn learn(&mut self, destination: IpAddr, octets: u16, now: Instant) {
-        let octets = octets.max(match destination {
-            IpAddr::V4(_) => FLOOR_V4,
-            IpAddr::V6(_) => FLOOR_V6,
+    pub fn learn(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
+        let mtu = mtu.max(match destination {
+            IpAddr::V4(_) => MIN_MTU_V4,
+            IpAddr::V6(_) => MIN_MTU_V6,
         });
-        let destination = number(destination);
-        if self
-            .get(destination, now)
-            .is_some_and(|known| known <= octets)
-        {
+        let destination = address_to_u128(destination);
+        if self.get(destination, now).is_some_and(|known| known <= mtu) {
             return;
         }
         self.paths
             .retain(|(known, _, until)| *known != destination && *until > now);
-        if self.paths.len() >= PATHS {
+        if self.paths.len() >= MAX_PATHS {
             self.paths.remove(0);
         }
-        self.paths.push((destination, octets, now + LIFETIME));
+        self.paths.push((destination, mtu, now + ENTRY_LIFETIME));
     }
 
     /// Returns the cached path MTU to `destination`, if any.
@@ -52,7 +49,7 @@ impl PathMtu {
         self.paths
             .iter()
             .find(|(known, _, until)| *known == destination && *until > now)
-            .map(|(_, octets, _)| *octets)
+            .map(|(_, mtu, _)| *mtu)
     }
 }
 
@@ -65,18 +62,18 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_forgotten_after_ten_minutes_and_the_table_stays_small() {
+    fn entries_expire_and_cache_is_bounded() {
         let mut paths = PathMtu::default();
         let now = Instant::now();
-        let get = |paths: &PathMtu, last, at| paths.get(number(host(last)), at);
+        let get = |paths: &PathMtu, last, at| paths.get(address_to_u128(host(last)), at);
         paths.learn(host(7), 1300, now);
-        assert_eq!(get(&paths, 7, now + LIFETIME / 2), Some(1300));
-        assert_eq!(get(&paths, 7, now + LIFETIME), None);
+        assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME / 2), Some(1300));
+        assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME), None);
         assert_eq!(get(&paths, 8, now), None);
         for last in 100..250 {
             paths.learn(host(last), 1400, now);
         }
-        assert_eq!(paths.paths.len(), PATHS);
+        assert_eq!(paths.paths.len(), MAX_PATHS);
         assert_eq!(
             (get(&paths, 7, now), get(&paths, 249, now)),
             (None, Some(1400))
@@ -84,19 +81,19 @@ mod tests {
     }
 
     #[test]
-    fn nobody_makes_a_path_wider_before_its_time_or_smaller_than_every_link() {
+    fn mtu_never_rises_before_expiry_or_falls_below_minimum() {
         let mut paths = PathMtu::default();
         let now = Instant::now();
         let v6 = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 1]);
-        for (destination, floor) in [(host(7), FLOOR_V4), (v6, FLOOR_V6)] {
+        for (destination, floor) in [(host(7), MIN_MTU_V4), (v6, MIN_MTU_V6)] {
             paths.learn(destination, 1300, now);
             paths.learn(destination, 1400, now);
-            assert_eq!(paths.get(number(destination), now), Some(1300));
+            assert_eq!(paths.get(address_to_u128(destination), now), Some(1300));
             paths.learn(destination, 100, now);
-            assert_eq!(paths.get(number(destination), now), Some(floor));
-            paths.learn(destination, 1400, now + LIFETIME);
-            let later = now + LIFETIME;
-            assert_eq!(paths.get(number(destination), later), Some(1400));
+            assert_eq!(paths.get(address_to_u128(destination), now), Some(floor));
+            paths.learn(destination, 1400, now + ENTRY_LIFETIME);
+            let later = now + ENTRY_LIFETIME;
+            assert_eq!(paths.get(address_to_u128(destination), later), Some(1400));
         }
     }
 }

@@ -10,22 +10,22 @@
 
 use std::net::IpAddr;
 
-use super::Installed;
+use super::InstalledPlane;
 use crate::esp::Encapsulation;
 use crate::esp::Spi;
 use crate::ip::Family;
-use crate::ip::flow::number;
-use crate::ip::header::{Fragment, Header, IPV4_HEADER, IPV6_HEADER, word};
+use crate::ip::flow::address_to_u128;
+use crate::ip::header::{Fragment, Header, IPV4_HEADER_LEN, IPV6_HEADER_LEN, read_u16};
 use crate::ip::{checksum, protocol};
 
-const ICMP_HEADER: usize = 8;
-const UDP_HEADER: usize = 8;
+const ICMP_HEADER_LEN: usize = 8;
+const UDP_HEADER_LEN: usize = 8;
 /// Common MTUs, used when a router does not report the next-hop MTU (RFC 1191 §7).
-const PLATEAUS: [u16; 6] = [8166, 4352, 2002, 1492, 1006, 576];
+const MTU_PLATEAUS: [u16; 6] = [8166, 4352, 2002, 1492, 1006, 576];
 
 /// An ICMP "packet too big" error that quotes an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PathReport {
+pub struct PathMtuReport {
     /// Outer source address of the quoted packet.
     pub source: IpAddr,
     pub destination: IpAddr,
@@ -34,45 +34,45 @@ pub struct PathReport {
     /// The IV of the quoted packet, if the quote is long enough.
     pub iv: Option<[u8; 8]>,
     /// The next-hop MTU in bytes.
-    pub octets: u16,
+    pub mtu: u16,
 }
 
-impl PathReport {
+impl PathMtuReport {
     /// Parses an IP packet as an ICMP "packet too big" error. Returns `None` for other or corrupt
     /// packets, and if the quote is too short to contain an SPI.
-    pub fn read(packet: &[u8]) -> Option<Self> {
+    pub fn parse(packet: &[u8]) -> Option<Self> {
         let header = Header::parse(packet).ok()?;
         let body = packet.get(header.header_length..header.total_length)?;
-        let (kind, quoted) = body.split_first_chunk::<ICMP_HEADER>()?;
+        let (kind, quoted) = body.split_first_chunk::<ICMP_HEADER_LEN>()?;
         if header.fragment != Fragment::Whole {
             return None;
         }
-        let (pseudo, quote, octets) = match (header.family, header.protocol, kind) {
+        let (pseudo, quote, mtu) = match (header.family, header.protocol, kind) {
             (Family::V4, protocol::ICMP, &[3, 4, .., high, low]) => {
-                (0, quote_v4(quoted)?, u16::from_be_bytes([high, low]))
+                (0, parse_quote_v4(quoted)?, u16::from_be_bytes([high, low]))
             }
             (Family::V6, protocol::ICMPV6, &[2, 0, _, _, a, b, c, d]) => {
-                let addresses = packet.get(8..IPV6_HEADER)?;
+                let addresses = packet.get(8..IPV6_HEADER_LEN)?;
                 let pseudo = checksum::pseudo_header(addresses, protocol::ICMPV6, body.len());
-                let octets = u32::from_be_bytes([a, b, c, d]);
-                (pseudo, quote_v6(quoted)?, u16::try_from(octets).ok()?)
+                let mtu = u32::from_be_bytes([a, b, c, d]);
+                (pseudo, parse_quote_v6(quoted)?, u16::try_from(mtu).ok()?)
             }
             _ => return None,
         };
         if checksum::fold(pseudo + checksum::sum(body)) != u16::MAX {
             return None;
         }
-        let octets = match octets {
-            0 => *PLATEAUS.iter().find(|size| **size < quote.length)?,
-            octets => octets,
+        let mtu = match mtu {
+            0 => *MTU_PLATEAUS.iter().find(|size| **size < quote.length)?,
+            mtu => mtu,
         };
         // The report is bogus if the quoted packet fits the reported MTU.
-        if octets >= quote.length {
+        if mtu >= quote.length {
             return None;
         }
         let (encapsulation, esp) = match quote.protocol {
             protocol::ESP => (Encapsulation::Raw, quote.payload),
-            protocol::UDP => (Encapsulation::Udp, quote.payload.get(UDP_HEADER..)?),
+            protocol::UDP => (Encapsulation::Udp, quote.payload.get(UDP_HEADER_LEN..)?),
             _ => return None,
         };
         Some(Self {
@@ -81,14 +81,17 @@ impl PathReport {
             encapsulation,
             spi: Spi(u32::from_be_bytes(*esp.first_chunk()?)),
             iv: esp.get(8..).and_then(|iv| iv.first_chunk()).copied(),
-            octets,
+            mtu,
         })
     }
 
     /// Returns whether this member could have sent the quoted packet.
-    pub fn concerns(&self, installed: &Installed) -> bool {
-        let family = Family::of(self.destination);
-        let (source, destination) = (number(self.source), number(self.destination));
+    pub fn quotes_own_packet(&self, installed: &InstalledPlane) -> bool {
+        let family = Family::from_address(self.destination);
+        let (source, destination) = (
+            address_to_u128(self.source),
+            address_to_u128(self.destination),
+        );
         installed.by_spi(self.spi).iter().any(|sa| {
             let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.read(iv).0);
             sa.family == family
@@ -102,7 +105,7 @@ impl PathReport {
 }
 
 /// The possibly truncated packet quoted in an ICMP error.
-struct Quote<'a> {
+struct QuotedPacket<'a> {
     source: IpAddr,
     destination: IpAddr,
     protocol: u8,
@@ -111,33 +114,33 @@ struct Quote<'a> {
     payload: &'a [u8],
 }
 
-fn quote_v4(packet: &[u8]) -> Option<Quote<'_>> {
-    let fixed: &[u8; IPV4_HEADER] = packet.first_chunk()?;
-    let later_fragment = word(packet, 6)? & 0x1fff != 0;
+fn parse_quote_v4(packet: &[u8]) -> Option<QuotedPacket<'_>> {
+    let fixed: &[u8; IPV4_HEADER_LEN] = packet.first_chunk()?;
+    let later_fragment = read_u16(packet, 6)? & 0x1fff != 0;
     if fixed[0] >> 4 != 4 || later_fragment {
         return None;
     }
     let address = |at: usize| Some(IpAddr::from(*fixed.get(at..)?.first_chunk::<4>()?));
-    Some(Quote {
+    Some(QuotedPacket {
         source: address(12)?,
         destination: address(16)?,
         protocol: fixed[9],
-        length: word(packet, 2)?,
+        length: read_u16(packet, 2)?,
         payload: packet.get(usize::from(fixed[0] & 0x0f) * 4..)?,
     })
 }
 
-fn quote_v6(packet: &[u8]) -> Option<Quote<'_>> {
-    let (fixed, payload) = packet.split_first_chunk::<IPV6_HEADER>()?;
+fn parse_quote_v6(packet: &[u8]) -> Option<QuotedPacket<'_>> {
+    let (fixed, payload) = packet.split_first_chunk::<IPV6_HEADER_LEN>()?;
     if fixed[0] >> 4 != 6 {
         return None;
     }
     let address = |at: usize| Some(IpAddr::from(*fixed.get(at..)?.first_chunk::<16>()?));
-    Some(Quote {
+    Some(QuotedPacket {
         source: address(8)?,
         destination: address(24)?,
         protocol: fixed[6],
-        length: word(packet, 4)?.checked_add(IPV6_HEADER as u16)?,
+        length: read_u16(packet, 4)?.checked_add(IPV6_HEADER_LEN as u16)?,
         payload,
     })
 }

@@ -8,21 +8,21 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::ip::flow::number;
+use crate::ip::flow::address_to_u128;
 
 /// Interval between probes to one destination. If routers send no ICMP errors, one packet per
 /// interval is lost.
-const PERIOD: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of slots in the destination table, a power of two. If two active destinations collide,
 /// each of their packets becomes a probe.
-const PLACES: usize = 64;
+const DESTINATION_SLOTS: usize = 64;
 
 /// The time of the last path MTU probe for each destination.
-pub(super) struct Questions(Box<[Option<(u128, Instant)>; PLACES]>);
+pub(super) struct PmtuProbes(Box<[Option<(u128, Instant)>; DESTINATION_SLOTS]>);
 
-impl Questions {
+impl PmtuProbes {
     pub(super) fn new() -> Self {
-        Self(Box::new([None; PLACES]))
+        Self(Box::new([None; DESTINATION_SLOTS]))
     }
 
     /// Returns whether the current packet to `destination` should be a probe, and records the probe
@@ -32,14 +32,14 @@ impl Questions {
             // Routers send no ICMP errors for IPv4 multicast.
             return false;
         }
-        let number = number(destination);
-        let place = &mut self.0[number as usize % PLACES];
-        let is_known = place.is_some_and(|(known, since)| {
-            known == number && now.saturating_duration_since(since) < PERIOD
+        let number = address_to_u128(destination);
+        let slot = &mut self.0[number as usize % DESTINATION_SLOTS];
+        let recently_probed = slot.is_some_and(|(known, since)| {
+            known == number && now.saturating_duration_since(since) < PROBE_INTERVAL
         });
-        if !is_known {
-            *place = Some((number, now));
+        if !recently_probed {
+            *slot = Some((number, now));
         }
-        !is_known
+        !recently_probed
     }
 }

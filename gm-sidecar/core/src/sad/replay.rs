@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use crate::esp::KeyFingerprint;
 use crate::esp::{SenderId, Spi};
 
-const WORDS: usize = 64;
+const RING_WORDS: usize = 64;
 const WORD_BITS: u64 = 64;
 /// Size of the replay window in packets. One word of the ring is reserved for clearing (RFC 6479).
-pub(super) const WINDOW: u64 = (WORDS as u64 - 1) * WORD_BITS;
+pub(super) const WINDOW_SIZE: u64 = (RING_WORDS as u64 - 1) * WORD_BITS;
 
 /// The replay window of one sender on one SA.
 #[derive(Debug, Clone)]
 pub struct SenderWindow {
-    ring: [u64; WORDS],
+    ring: [u64; RING_WORDS],
     highest: u64,
     started: bool,
     accepted: u64,
@@ -28,7 +28,7 @@ pub struct SenderWindow {
 impl SenderWindow {
     const fn new() -> Self {
         Self {
-            ring: [0; WORDS],
+            ring: [0; RING_WORDS],
             highest: 0,
             started: false,
             accepted: 0,
@@ -48,9 +48,9 @@ impl SenderWindow {
         self.replayed
     }
 
-    fn place(counter: u64) -> (usize, u64) {
+    fn bit_position(counter: u64) -> (usize, u64) {
         (
-            (counter / WORD_BITS) as usize % WORDS,
+            (counter / WORD_BITS) as usize % RING_WORDS,
             1 << (counter % WORD_BITS),
         )
     }
@@ -61,8 +61,8 @@ impl SenderWindow {
         if !self.started || counter > self.highest {
             return true;
         }
-        let (word, bit) = Self::place(counter);
-        self.highest - counter < WINDOW && self.ring[word] & bit == 0
+        let (word, bit) = Self::bit_position(counter);
+        self.highest - counter < WINDOW_SIZE && self.ring[word] & bit == 0
     }
 
     /// Records an authenticated packet. Returns `false` and counts a replay if the counter is a
@@ -78,13 +78,13 @@ impl SenderWindow {
             self.highest = counter;
         } else if counter > self.highest {
             let from = self.highest / WORD_BITS;
-            let steps = (counter / WORD_BITS - from).min(WORDS as u64);
+            let steps = (counter / WORD_BITS - from).min(RING_WORDS as u64);
             for step in 1..=steps {
-                self.ring[(from + step) as usize % WORDS] = 0;
+                self.ring[(from + step) as usize % RING_WORDS] = 0;
             }
             self.highest = counter;
         }
-        let (word, bit) = Self::place(counter);
+        let (word, bit) = Self::bit_position(counter);
         self.ring[word] |= bit;
         self.accepted += 1;
         true
@@ -122,10 +122,10 @@ struct Entry {
 }
 
 pub struct ReplayTable {
-    places: BTreeMap<(WindowOwner, SenderId), usize>,
+    indices: BTreeMap<(WindowOwner, SenderId), usize>,
     entries: Vec<Entry>,
     capacity: usize,
-    hand: usize,
+    clock_hand: usize,
     /// Index of the most recently used entry, cached because packets arrive in bursts.
     recent: usize,
     evicted: u64,
@@ -134,17 +134,17 @@ pub struct ReplayTable {
 impl ReplayTable {
     /// Maximum memory per window in bytes: the entry plus its share of the B-tree index, whose
     /// nodes may be half empty.
-    pub const OCTETS: usize =
+    pub const BYTES_PER_WINDOW: usize =
         size_of::<Entry>() + 3 * size_of::<((WindowOwner, SenderId), usize)>();
 
     /// Creates an empty table for up to `capacity` windows (at least 1) of
     /// [`Self::BYTES_PER_WINDOW`] each.
     pub fn new(capacity: usize) -> Self {
         Self {
-            places: BTreeMap::new(),
+            indices: BTreeMap::new(),
             entries: Vec::new(),
             capacity: capacity.max(1),
-            hand: 0,
+            clock_hand: 0,
             recent: 0,
             evicted: 0,
         }
@@ -153,7 +153,7 @@ impl ReplayTable {
     fn find(&self, key: (WindowOwner, SenderId)) -> Option<usize> {
         match self.entries.get(self.recent) {
             Some(entry) if entry.key == key => Some(self.recent),
-            _ => self.places.get(&key).copied(),
+            _ => self.indices.get(&key).copied(),
         }
     }
 
@@ -161,11 +161,11 @@ impl ReplayTable {
     /// decryption. Counts a replay on failure.
     #[inline]
     pub fn check(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
-        let Some(place) = self.find((sa.into(), sender)) else {
+        let Some(index) = self.find((sa.into(), sender)) else {
             return true;
         };
-        self.recent = place;
-        self.entries.get_mut(place).is_none_or(|entry| {
+        self.recent = index;
+        self.entries.get_mut(index).is_none_or(|entry| {
             let new = entry.window.is_new(counter);
             entry.window.replayed += u64::from(!new);
             new
@@ -176,12 +176,12 @@ impl ReplayTable {
     #[inline]
     pub fn accept(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
         let key = (sa.into(), sender);
-        let place = match self.find(key) {
-            Some(place) => place,
+        let index = match self.find(key) {
+            Some(index) => index,
             None => self.insert(key),
         };
-        self.recent = place;
-        self.entries.get_mut(place).is_none_or(|entry| {
+        self.recent = index;
+        self.entries.get_mut(index).is_none_or(|entry| {
             entry.used = true;
             entry.window.accept(counter)
         })
@@ -195,34 +195,34 @@ impl ReplayTable {
         };
         if self.entries.len() < self.capacity {
             self.entries.push(fresh);
-            self.places.insert(key, self.entries.len() - 1);
+            self.indices.insert(key, self.entries.len() - 1);
             return self.entries.len() - 1;
         }
         loop {
-            let place = self.hand;
-            self.hand = (self.hand + 1) % self.entries.len();
-            let entry = &mut self.entries[place];
+            let index = self.clock_hand;
+            self.clock_hand = (self.clock_hand + 1) % self.entries.len();
+            let entry = &mut self.entries[index];
             if std::mem::take(&mut entry.used) {
                 continue;
             }
-            self.places.remove(&entry.key);
+            self.indices.remove(&entry.key);
             *entry = fresh;
-            self.places.insert(key, place);
+            self.indices.insert(key, index);
             self.evicted += 1;
-            return place;
+            return index;
         }
     }
 
     /// Removes the windows of all SAs for which `keep` returns `false`.
     pub fn retain(&mut self, mut keep: impl FnMut(WindowOwner) -> bool) {
         self.entries.retain(|entry| keep(entry.key.0));
-        self.places = self
+        self.indices = self
             .entries
             .iter()
             .enumerate()
-            .map(|(place, entry)| (entry.key, place))
+            .map(|(index, entry)| (entry.key, index))
             .collect();
-        self.hand = 0;
+        self.clock_hand = 0;
         self.recent = 0;
     }
 
@@ -251,14 +251,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn table_of_cases() {
+    fn window_rejects_duplicate_and_old_counters() {
         // Each case is (counters in arrival order, expected results).
         let cases: &[(&[u64], &[bool])] = &[
             (&[1, 2, 3], &[true, true, true]),
             (&[1, 1], &[true, false]),
             (&[5, 3, 4, 3], &[true, true, true, false]),
-            (&[WINDOW, 1, 1], &[true, true, false]),
-            (&[WINDOW + 1, 1], &[true, false]),
+            (&[WINDOW_SIZE, 1, 1], &[true, true, false]),
+            (&[WINDOW_SIZE + 1, 1], &[true, false]),
             (&[1, 1_000_000, 1, 999_999], &[true, true, false, true]),
             (
                 &[1 << 40, (1 << 40) - 63, (1 << 40) - 64, (1 << 40) - 64],
@@ -269,11 +269,11 @@ mod tests {
         ];
         for (counters, expected) in cases {
             let mut window = SenderWindow::new();
-            let answers: Vec<bool> = counters
+            let results: Vec<bool> = counters
                 .iter()
                 .map(|&counter| window.accept(counter))
                 .collect();
-            assert_eq!(&answers, expected, "{counters:?}");
+            assert_eq!(&results, expected, "{counters:?}");
         }
     }
 
@@ -286,7 +286,7 @@ mod tests {
     impl Model {
         fn accept(&mut self, counter: u64) -> bool {
             let highest = self.seen.last().copied().unwrap_or(0);
-            (self.seen.is_empty() || counter > highest || highest - counter < WINDOW)
+            (self.seen.is_empty() || counter > highest || highest - counter < WINDOW_SIZE)
                 && self.seen.insert(counter)
         }
     }
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_evicts_what_is_not_used() {
+    fn full_table_evicts_unused_windows() {
         let mut table = ReplayTable::new(3);
         for sender in 0..3 {
             assert!(table.accept(Spi(1), SenderId(sender), 1));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_of_deleted_sas_are_forgotten() {
+    fn removes_windows_of_deleted_sas() {
         let mut table = ReplayTable::new(8);
         for spi in 1..=3 {
             assert!(table.accept(Spi(spi), SenderId(0), 1));

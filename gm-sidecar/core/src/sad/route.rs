@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::esp::Encapsulation;
 use crate::ip::Family;
 use crate::ip::checksum;
-use crate::ip::header::IPV4_HEADER;
+use crate::ip::header::IPV4_HEADER_LEN;
 use crate::ip::protocol;
 
 /// The destination and outer header fields shared by all packets of a burst.
@@ -26,25 +26,25 @@ pub struct Route {
     /// Time to live or hop limit, copied from the inner packet.
     pub hop_limit: u8,
     /// Index of the UDP source port. All packets of an inner flow use the same index.
-    pub spread: u32,
+    pub source_port_index: u32,
     /// The outer DF flag. For IPv4 it is copied from the inner packet (RFC 4301 §8.1) and also set
     /// on path MTU probes. Always true for IPv6.
     pub dont_fragment: bool,
     /// Whether the outer packet exceeds the path MTU and must be fragmented. Only set for inner
     /// IPv6 packets within the minimum MTU.
-    pub in_fragments: bool,
+    pub fragment_outer: bool,
 }
 
 impl Route {
     /// Builds the outer IPv4 header, with DF set, for a raw ESP packet of `payload` bytes.
-    pub fn ipv4_header(&self, payload: usize) -> [u8; IPV4_HEADER] {
-        let mut header = [0; IPV4_HEADER];
+    pub fn ipv4_header(&self, payload: usize) -> [u8; IPV4_HEADER_LEN] {
+        let mut header = [0; IPV4_HEADER_LEN];
         let (IpAddr::V4(source), IpAddr::V4(destination)) = (self.source, self.destination) else {
             return header;
         };
         header[0] = 0x45;
         header[1] = self.traffic_class;
-        let length = u16::try_from(IPV4_HEADER + payload).unwrap_or(u16::MAX);
+        let length = u16::try_from(IPV4_HEADER_LEN + payload).unwrap_or(u16::MAX);
         header[2..4].copy_from_slice(&length.to_be_bytes());
         // Set DF. An unfragmentable packet needs no IP ID (RFC 6864 §4.1).
         header[6] = 0x40;
@@ -60,20 +60,20 @@ impl Route {
 
 /// The result of sending a burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sent {
+pub enum SendOutcome {
     /// The kernel accepted the burst.
-    Yes,
+    Sent,
     /// The kernel returned an error.
-    Refused,
+    Failed,
     /// The packets exceed the path MTU, which is given in bytes.
     TooBig(u16),
 }
 
 /// The destination for sealed packets and ICMP errors, implemented by the I/O layer.
-pub trait Carrier {
+pub trait PacketSink {
     /// Sends the contiguous ESP packets in `burst`. Each is `segment` bytes long, except that the
     /// last may be shorter.
-    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> Sent;
+    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> SendOutcome;
 
     /// Writes an ICMP error about an outbound packet back to the TUN device.
     fn reply(&mut self, packet: &[u8]);

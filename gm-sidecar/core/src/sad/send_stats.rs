@@ -4,39 +4,39 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::burst::Burst;
-use super::{Carrier, PathMtu, Sent};
+use super::{PacketSink, PathMtu, SendOutcome};
 use crate::drop_reason::{DropCounters, DropReason};
 
 /// Send and drop counters, and the learned path MTUs.
-pub(super) struct Ledger {
+pub(super) struct SendStats {
     pub(super) drops: Arc<DropCounters>,
     pub(super) paths: PathMtu,
     pub(super) sent_packets: u64,
-    pub(super) sent_octets: u64,
+    pub(super) sent_bytes: u64,
 }
 
-impl Ledger {
+impl SendStats {
     pub(super) fn new(drops: Arc<DropCounters>) -> Self {
         Self {
             drops,
             paths: PathMtu::default(),
             sent_packets: 0,
-            sent_octets: 0,
+            sent_bytes: 0,
         }
     }
 
     /// Sends a burst and records the result.
-    pub(super) fn send(&mut self, burst: &mut Burst, now: Instant, carrier: &mut dyn Carrier) {
+    pub(super) fn send(&mut self, burst: &mut Burst, now: Instant, sink: &mut dyn PacketSink) {
         let Some(route) = burst.route() else { return };
-        match carrier.send(route, burst.octets(), burst.segment()) {
-            Sent::Yes => {
+        match sink.send(route, burst.bytes(), burst.segment_size()) {
+            SendOutcome::Sent => {
                 self.sent_packets += burst.count();
-                self.sent_octets += burst.inner_octets();
+                self.sent_bytes += burst.inner_bytes();
             }
-            Sent::Refused => self.drops.add(DropReason::SendFailed, burst.count()),
-            Sent::TooBig(octets) => {
+            SendOutcome::Failed => self.drops.add(DropReason::SendFailed, burst.count()),
+            SendOutcome::TooBig(mtu) => {
                 self.drops.add(DropReason::TooBig, burst.count());
-                self.paths.learn(route.destination, octets, now);
+                self.paths.learn(route.destination, mtu, now);
             }
         }
     }

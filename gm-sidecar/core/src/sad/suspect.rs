@@ -5,48 +5,57 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Installed, InstalledSa, Outer};
+use super::{InstalledPlane, InstalledSa, OuterHeader};
 use crate::esp::SenderId;
-use crate::esp::open::{Envelope, Opened, open};
+use crate::esp::open::{EspHeader, OpenedPacket, open};
 use crate::ip::header::Header;
 use crate::offenders::{Offence, Offender};
 
 /// Maximum number of replayed packets decrypted per [`RATE_LIMIT_INTERVAL`]. This is enough to
 /// identify senders without significant CPU load.
-const MOST_OPENED: u32 = 1000;
-const PERIOD: Duration = Duration::from_secs(1);
+const MAX_OPENED_PER_INTERVAL: u32 = 1000;
+const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A packet that failed an anti-replay check.
-pub(super) struct Suspect<'a> {
-    pub(super) installed: &'a Installed,
+pub(super) struct SuspectPacket<'a> {
+    pub(super) installed: &'a InstalledPlane,
     pub(super) sa: &'a InstalledSa,
     pub(super) sender: SenderId,
-    pub(super) outer: &'a Outer,
+    pub(super) outer: &'a OuterHeader,
     pub(super) now: Instant,
 }
 
-impl Suspect<'_> {
+impl SuspectPacket<'_> {
     /// Authenticates a packet with a replayed counter and returns its sender, or `None` if the
     /// packet is forged.
     #[cold]
-    pub(super) fn repeated(&self, envelope: &Envelope, packet: &mut [u8]) -> Option<Offender> {
+    pub(super) fn attribute_replay(
+        &self,
+        esp_header: &EspHeader,
+        packet: &mut [u8],
+    ) -> Option<Offender> {
         let sa = self.sa;
         let delay_header = sa.layout().delay_header;
         let opened = open(
             &*sa.aead,
             sa.salt,
-            envelope,
+            esp_header,
             sa.family,
             delay_header,
             packet,
         );
-        Some(self.sender_of(packet, &opened.ok()?, Offence::Replayed))
+        Some(self.to_offender(packet, &opened.ok()?, Offence::Replayed))
     }
 
     /// Returns the offender record for an opened packet. Prefers the inner source address, because
     /// the outer address is not authenticated.
     #[cold]
-    pub(super) fn sender_of(&self, packet: &[u8], opened: &Opened, offence: Offence) -> Offender {
+    pub(super) fn to_offender(
+        &self,
+        packet: &[u8],
+        opened: &OpenedPacket,
+        offence: Offence,
+    ) -> Offender {
         let inner = packet.get(opened.inner.clone()).map(Header::parse);
         Offender {
             group_id: self.installed.group_id(self.sa.group),
@@ -64,23 +73,23 @@ impl Suspect<'_> {
 
 /// Rate limiter for decrypting replayed packets to identify their sender.
 #[derive(Debug, Default)]
-pub(super) struct Opening {
-    since: Option<Instant>,
+pub(super) struct AttributionLimiter {
+    interval_start: Option<Instant>,
     packets: u32,
 }
 
-impl Opening {
+impl AttributionLimiter {
     /// Returns whether the rate limit allows decrypting another packet, and counts the packet if
     /// so.
-    pub(super) fn allows(&mut self, now: Instant) -> bool {
-        let over = |since| now.saturating_duration_since(since) >= PERIOD;
-        if self.since.is_none_or(over) {
+    pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
+        let interval_elapsed = |since| now.saturating_duration_since(since) >= RATE_LIMIT_INTERVAL;
+        if self.interval_start.is_none_or(interval_elapsed) {
             *self = Self {
-                since: Some(now),
+                interval_start: Some(now),
                 packets: 0,
             };
         }
-        let allowed = self.packets < MOST_OPENED;
+        let allowed = self.packets < MAX_OPENED_PER_INTERVAL;
         self.packets += u32::from(allowed);
         allowed
     }

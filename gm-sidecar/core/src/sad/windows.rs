@@ -31,7 +31,7 @@ impl Queues {
     }
 
     /// Returns the index of the queue that receives packets from `sender`.
-    pub fn of(self, sender: SenderId) -> usize {
+    pub fn for_sender(self, sender: SenderId) -> usize {
         sender.0 as usize & (usize::from(self.0) - 1)
     }
 }
@@ -64,8 +64,8 @@ impl ReplayWindows {
 
     /// Locks the table that holds the windows of `sender`.
     #[inline]
-    pub(super) fn of(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
-        self.table(self.queues.of(sender))
+    pub(super) fn table_for(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
+        self.table(self.queues.for_sender(sender))
     }
 
     /// Removes from the table of `queue` the windows of all SAs for which `keep` returns `false`.
@@ -113,23 +113,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sender_has_one_window_whichever_thread_asks() {
+    fn threads_share_one_window_per_sender() {
         let windows = ReplayWindows::new(64, Queues::new(4).expect("a power of two"));
         for sender in 0..8 {
             assert!(
                 windows
-                    .of(SenderId(sender))
+                    .table_for(SenderId(sender))
                     .accept(Spi(1), SenderId(sender), 7)
             );
         }
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for sender in 0..8 {
-                    assert!(
-                        !windows
-                            .of(SenderId(sender))
-                            .check(Spi(1), SenderId(sender), 7)
-                    );
+                    assert!(!windows.table_for(SenderId(sender)).check(
+                        Spi(1),
+                        SenderId(sender),
+                        7
+                    ));
                 }
             });
         });
@@ -141,17 +141,17 @@ mod tests {
     }
 
     #[test]
-    fn windows_that_made_room_are_counted_over_all_threads() {
+    fn usage_sums_evictions_across_queues() {
         let windows = ReplayWindows::new(4, Queues::new(2).expect("a power of two"));
         for sender in (0..8).map(SenderId) {
-            assert!(windows.of(sender).accept(Spi(1), sender, 7));
+            assert!(windows.table_for(sender).accept(Spi(1), sender, 7));
         }
         let (kept, evicted) = (4, 4);
         assert_eq!(windows.usage(), WindowUsage { kept, evicted });
     }
 
     #[test]
-    fn only_powers_of_two_are_numbers_of_queues() {
+    fn queue_count_must_be_power_of_two() {
         let valid: Vec<u8> = (0..=u8::MAX)
             .filter(|&count| Queues::new(count).is_some())
             .collect();

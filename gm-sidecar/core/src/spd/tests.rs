@@ -8,7 +8,7 @@ fn v4(range: [u8; 8]) -> AddressRange {
     AddressRange::V4(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
 }
 
-const TEN: [u8; 8] = [10, 0, 0, 0, 10, 255, 255, 255];
+const NET_10: [u8; 8] = [10, 0, 0, 0, 10, 255, 255, 255];
 
 fn selector(source: AddressRange, destination: AddressRange) -> Selector {
     Selector {
@@ -29,8 +29,8 @@ fn permit(selector: Selector, association: u16) -> Rule {
 
 fn flow(source: [u8; 4], destination: [u8; 4], ports: Option<(u16, u16)>) -> Flow {
     Flow {
-        source: number(source.into()),
-        destination: number(destination.into()),
+        source: address_to_u128(source.into()),
+        destination: address_to_u128(destination.into()),
         ports: ports.unwrap_or_default(),
         has_ports: ports.is_some(),
         later_fragment: false,
@@ -41,13 +41,13 @@ fn flow(source: [u8; 4], destination: [u8; 4], ports: Option<(u16, u16)>) -> Flo
 
 // GET VPN row 118
 #[test]
-fn first_match_decides_and_own_exclusions_come_first() {
-    let bypass = [selector(v4(TEN), v4([10, 9, 0, 0, 10, 9, 255, 255]))];
+fn first_match_wins_and_local_bypass_comes_first() {
+    let bypass = [selector(v4(NET_10), v4([10, 9, 0, 0, 10, 9, 255, 255]))];
     let denied = Rule {
-        selector: selector(v4(TEN), v4([10, 8, 0, 0, 10, 8, 0, 255])),
+        selector: selector(v4(NET_10), v4([10, 8, 0, 0, 10, 8, 0, 255])),
         action: Action::Clear,
     };
-    let groups = [vec![denied, permit(selector(v4(TEN), v4(TEN)), 3)]];
+    let groups = [vec![denied, permit(selector(v4(NET_10), v4(NET_10)), 3)]];
     let list = AccessList::new(&bypass, groups.iter().map(Vec::as_slice));
     let to = |destination| list.lookup(&flow([10, 0, 0, 1], destination, None));
     assert_eq!(
@@ -57,21 +57,21 @@ fn first_match_decides_and_own_exclusions_come_first() {
             association: 3
         }
     );
-    assert_eq!(to([10, 9, 0, 2]), Verdict::Clear);
-    assert_eq!(to([10, 8, 0, 2]), Verdict::Clear);
+    assert_eq!(to([10, 9, 0, 2]), Verdict::Plaintext);
+    assert_eq!(to([10, 8, 0, 2]), Verdict::Plaintext);
     assert_eq!(to([192, 0, 2, 1]), Verdict::NoRule);
 }
 
 #[test]
-fn incoming_packets_are_judged_by_the_group_s_rules_only() {
-    let bypass = [selector(v4(TEN), v4(TEN))];
+fn inbound_lookup_uses_only_group_rules() {
+    let bypass = [selector(v4(NET_10), v4(NET_10))];
     let groups = [
-        vec![permit(selector(v4(TEN), v4(TEN)), 3)],
-        vec![permit(selector(v4(TEN), v4(TEN)), 4)],
+        vec![permit(selector(v4(NET_10), v4(NET_10)), 3)],
+        vec![permit(selector(v4(NET_10), v4(NET_10)), 4)],
     ];
     let list = AccessList::new(&bypass, groups.iter().map(Vec::as_slice));
     let flow = flow([10, 0, 0, 1], [10, 0, 0, 2], None);
-    assert_eq!(list.lookup(&flow), Verdict::Clear);
+    assert_eq!(list.lookup(&flow), Verdict::Plaintext);
     assert_eq!(
         list.lookup_in_group(&flow, 0),
         Verdict::Protect {
@@ -90,8 +90,8 @@ fn incoming_packets_are_judged_by_the_group_s_rules_only() {
 }
 
 #[test]
-fn later_fragments_match_port_rules_to_encrypt_and_never_port_rules_to_leave_clear() {
-    let mut web = selector(v4(TEN), v4(TEN));
+fn non_initial_fragments_match_port_rules_only_if_they_encrypt() {
+    let mut web = selector(v4(NET_10), v4(NET_10));
     web.protocol = Some(6);
     web.destination_ports = 80..=80;
     let mut fragment = flow([10, 0, 0, 1], [10, 0, 0, 2], Some((1, 2)));
@@ -112,14 +112,14 @@ fn later_fragments_match_port_rules_to_encrypt_and_never_port_rules_to_leave_cle
         Verdict::NoRule
     );
 
-    let clear = [vec![
+    let plaintext = [vec![
         Rule {
             selector: web,
             action: Action::Clear,
         },
-        permit(selector(v4(TEN), v4(TEN)), 3),
+        permit(selector(v4(NET_10), v4(NET_10)), 3),
     ]];
-    let list = AccessList::new(&[], clear.iter().map(Vec::as_slice));
+    let list = AccessList::new(&[], plaintext.iter().map(Vec::as_slice));
     assert_eq!(
         list.lookup(&fragment),
         Verdict::Protect {
@@ -129,29 +129,35 @@ fn later_fragments_match_port_rules_to_encrypt_and_never_port_rules_to_leave_cle
     );
     assert_eq!(
         list.lookup(&flow([10, 0, 0, 1], [10, 0, 0, 2], Some((9, 80)))),
-        Verdict::Clear
+        Verdict::Plaintext
     );
 }
 
 #[test]
-fn a_new_generation_forgets_the_old_verdicts() {
+fn new_generation_clears_cache() {
     let mut cache = FlowCache::new();
     let flow = flow([10, 0, 0, 1], [10, 0, 0, 2], None);
-    assert_eq!(cache.get_or(1, &flow, || Verdict::Clear), Verdict::Clear);
     assert_eq!(
-        cache.get_or(1, &flow, || unreachable!("the verdict is cached")),
-        Verdict::Clear
+        cache.get_or_insert_with(1, &flow, || Verdict::Plaintext),
+        Verdict::Plaintext
     );
-    assert_eq!(cache.get_or(2, &flow, || Verdict::NoRule), Verdict::NoRule);
+    assert_eq!(
+        cache.get_or_insert_with(1, &flow, || unreachable!("the verdict is cached")),
+        Verdict::Plaintext
+    );
+    assert_eq!(
+        cache.get_or_insert_with(2, &flow, || Verdict::NoRule),
+        Verdict::NoRule
+    );
 }
 
 proptest! {
     #[test]
-    fn the_cache_answers_as_the_list_does(
+    fn cache_agrees_with_access_list(
         rules in proptest::collection::vec((0u8..4, 0u8..4, 0u8..4, 0u16..4, any::<bool>()), 1..40),
         flows in proptest::collection::vec((0u8..6, 0u8..6, 0u16..4), 1..300),
     ) {
-        let rules: Vec<Rule> = rules.into_iter().map(|(source, low, length, port, clear)| {
+        let rules: Vec<Rule> = rules.into_iter().map(|(source, low, length, port, plaintext)| {
             let mut selector = selector(
                 v4([10, 0, 0, source, 10, 0, 0, source.saturating_add(length)]),
                 v4([10, 0, 0, low, 10, 0, 0, low.saturating_add(length)]),
@@ -159,23 +165,23 @@ proptest! {
             if port > 0 {
                 selector.destination_ports = port..=port;
             }
-            Rule { selector, action: if clear { Action::Clear } else { Action::Protect { association: port } } }
+            Rule { selector, action: if plaintext { Action::Clear } else { Action::Protect { association: port } } }
         }).collect();
         let list = AccessList::new(&[], [rules.as_slice()]);
         let mut cache = FlowCache::new();
         for (source, destination, port) in flows {
             let flow = flow([10, 0, 0, source], [10, 0, 0, destination], Some((1, port)));
-            prop_assert_eq!(cache.get_or(1, &flow, || list.lookup(&flow)), list.lookup(&flow));
+            prop_assert_eq!(cache.get_or_insert_with(1, &flow, || list.lookup(&flow)), list.lookup(&flow));
         }
     }
 }
 
 #[test]
-fn a_rule_between_members_matches_any_address_and_gives_way_to_a_permit_with_networks() {
-    let members = AddressRange::network(MEMBERS[0]);
+fn member_rule_matches_any_address_but_yields_to_network_permit() {
+    let members = AddressRange::from_network(MEMBERS[0]);
     let rules = [
         permit(selector(members, members), 1),
-        permit(selector(v4(TEN), v4(TEN)), 2),
+        permit(selector(v4(NET_10), v4(NET_10)), 2),
     ];
     let list = AccessList::new([], [&rules[..]]);
     for (destination, association) in [([192, 0, 2, 1], 1), ([10, 0, 0, 2], 2)] {

@@ -15,18 +15,18 @@ use gm_core::member::MemberEventKind;
 use test_support::gdoi::group;
 
 use self::group::{KEK, TEK, kek_policy, tek_policy};
-use self::world::{World, key_server, only};
+use self::world::{World, key_server, policy_with_teks};
 use crate::world::server_address;
 
-const NEXT: Spi = Spi(0x2000);
+const NEXT_TEK: Spi = Spi(0x2000);
 const OTHER_KEK: RekeySpi = RekeySpi([8; 16]);
 /// A destination that the initial policy protects. Only later policies protect `OTHER_HOST`.
-const FIRST: [u8; 4] = [10, 2, 0, 1];
-const OTHER: [u8; 4] = [10, 3, 0, 1];
+const FIRST_HOST: [u8; 4] = [10, 2, 0, 1];
+const OTHER_HOST: [u8; 4] = [10, 3, 0, 1];
 
-fn for_other_traffic(spi: Spi) -> TekPolicy {
+fn tek_for_other_host(spi: Spi) -> TekPolicy {
     TekPolicy {
-        destination: Endpoint::single(OTHER.into(), 0),
+        destination: Endpoint::single(OTHER_HOST.into(), 0),
         ..tek_policy(spi)
     }
 }
@@ -37,7 +37,7 @@ fn register_again(world: &mut World) {
 }
 
 #[test]
-fn a_registration_brings_rules_keys_a_sender_id_and_the_address_of_rekeys() {
+fn registration_provides_rules_keys_sender_id_and_rekey_address() {
     let mut world = World::new(FailureMode::FailClosed);
     world.policy.kek.as_mut().expect("a KEK").destination.port = 0;
     assert!(world.member.is_closed());
@@ -49,7 +49,7 @@ fn a_registration_brings_rules_keys_a_sender_id_and_the_address_of_rekeys() {
             .proposals
             .contains(&"AES256CBC-SHA256-MODP2048".to_owned())
     );
-    assert!(!world.member.is_closed() && world.protects(FIRST) && !world.protects(OTHER));
+    assert!(!world.member.is_closed() && world.protects(FIRST_HOST) && !world.protects(OTHER_HOST));
     let sa = &world.member.data_plane().associations[0];
     assert_eq!(
         (sa.spi.0, sa.encapsulation),
@@ -64,15 +64,15 @@ fn a_registration_brings_rules_keys_a_sender_id_and_the_address_of_rekeys() {
 }
 
 #[test]
-fn a_push_is_acknowledged_each_time_and_keeps_the_delays_that_it_leaves_out() {
+fn push_is_always_acknowledged_and_keeps_omitted_delays() {
     let mut world = World::registered();
-    let datagram = world.push(vec![tek_policy(NEXT)]);
+    let datagram = world.push(vec![tek_policy(NEXT_TEK)]);
     world.deliver(server_address(1), &datagram);
     world.run(1);
-    assert_eq!(world.sealing(), [TEK.0]);
+    assert_eq!(world.outbound_spis(), [TEK.0]);
     world.run(2);
-    assert_eq!(world.sealing(), [NEXT.0]);
-    let deletion = world.build(KEK, &GroupPolicy::default(), &[Delete::Teks(vec![TEK])]);
+    assert_eq!(world.outbound_spis(), [NEXT_TEK.0]);
+    let deletion = world.build_push(KEK, &GroupPolicy::default(), &[Delete::Teks(vec![TEK])]);
     world.deliver(server_address(0), &deletion);
     world.deliver(server_address(0), &datagram);
     world.run(4);
@@ -85,44 +85,44 @@ fn a_push_is_acknowledged_each_time_and_keeps_the_delays_that_it_leaves_out() {
         (status.rekeys_refused["replayed"], status.registrations),
         (1, 1)
     );
-    let said = world.acknowledgements.iter().map(|sent| {
-        let said = acknowledgement::parse(&sent.payload).expect("an acknowledgement");
-        assert!(said.verify(&group::kek(KEK)));
-        (sent.remote, said.sequence)
+    let acknowledged = world.acknowledgements.iter().map(|sent| {
+        let acknowledged = acknowledgement::parse(&sent.payload).expect("an acknowledgement");
+        assert!(acknowledged.verify(&group::kek(KEK)));
+        (sent.remote, acknowledged.sequence)
     });
     let expected = [(0, 1), (1, 1), (0, 2)].map(|(to, number)| (server_address(to), number));
-    assert_eq!(said.collect::<Vec<_>>(), expected);
+    assert_eq!(acknowledged.collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn of_the_keys_of_a_registration_the_one_that_lives_longest_is_sent_with() {
+fn sends_with_longest_lived_key_of_registration() {
     let mut world = World::new(FailureMode::FailClosed);
     world.policy.teks[0].lifetime_seconds = 60;
-    world.policy.teks.push(tek_policy(NEXT));
+    world.policy.teks.push(tek_policy(NEXT_TEK));
     world.run(1);
-    assert_eq!(world.sealing(), [NEXT.0]);
+    assert_eq!(world.outbound_spis(), [NEXT_TEK.0]);
 }
 
 #[test]
-fn without_rekeys_it_registers_before_its_key_ends_and_at_the_next_key_server() {
+fn reregisters_with_next_key_server_before_tek_expires() {
     for has_kek in [true, false] {
         let mut world = World::new(FailureMode::FailClosed);
         world.policy.kek.take_if(|_| !has_kek);
         world.run(3400);
         assert_eq!(world.status().registrations, 1);
         world.servers[0] = None;
-        world.policy.teks = vec![tek_policy(NEXT)];
+        world.policy.teks = vec![tek_policy(NEXT_TEK)];
         world.run(190);
         let status = world.status();
         assert_eq!(status.key_server, Some(server_address(1)));
         assert_eq!((status.registrations, status.sender_id), (2, Some(2)));
-        assert_eq!(world.sealing(), [NEXT.0]);
+        assert_eq!(world.outbound_spis(), [NEXT_TEK.0]);
         assert!(!world.events.contains(&MemberEventKind::KeysExpired));
     }
 }
 
 #[test]
-fn the_end_of_phase_1_changes_nothing() {
+fn phase_1_expiry_does_not_affect_membership() {
     let mut world = World::new(FailureMode::FailClosed);
     world.policy.kek = None;
     world.policy.teks[0].lifetime_seconds = 100_000;
@@ -132,7 +132,7 @@ fn the_end_of_phase_1_changes_nothing() {
 }
 
 #[test]
-fn it_registers_before_its_kek_ends_and_when_that_is_deleted() {
+fn reregisters_before_kek_expiry_and_after_kek_deletion() {
     let mut world = World::new(FailureMode::FailClosed);
     world.policy.kek.as_mut().expect("a KEK").lifetime_seconds = 300;
     world.run(1);
@@ -143,50 +143,50 @@ fn it_registers_before_its_kek_ends_and_when_that_is_deleted() {
         Delete::Teks(vec![Spi::ZERO]),
         Delete::Keks(vec![RekeySpi::ZERO]),
     ];
-    let deletion = world.build(OTHER_KEK, &GroupPolicy::default(), &all);
-    world.refusal = Some(NotifyType::AUTHENTICATION_FAILED);
+    let deletion = world.build_push(OTHER_KEK, &GroupPolicy::default(), &all);
+    world.rejection = Some(NotifyType::AUTHENTICATION_FAILED);
     world.deliver(server_address(0), &deletion);
     world.run(6);
     assert_eq!(world.status().reason.as_deref(), Some("NotAuthorized"));
-    assert!(world.sealing().is_empty() && world.protects(FIRST));
-    (world.refusal, world.policy) = (None, group::policy());
+    assert!(world.outbound_spis().is_empty() && world.protects(FIRST_HOST));
+    (world.rejection, world.policy) = (None, group::policy());
     world.run(30);
     assert_eq!(
-        (world.status().reason, world.sealing()),
+        (world.status().reason, world.outbound_spis()),
         (None, vec![TEK.0])
     );
 }
 
 #[test]
-fn a_sender_id_of_one_key_server_is_not_used_with_keys_of_an_unrelated_one() {
+fn sender_id_is_not_used_with_keys_of_unrelated_key_server() {
     let mut world = World::registered();
     world.policy.kek = Some(kek_policy(OTHER_KEK, HashAlgorithm::Sha256));
     register_again(&mut world);
-    world.push(vec![tek_policy(NEXT)]);
+    world.push(vec![tek_policy(NEXT_TEK)]);
     world.run(3);
     assert_eq!(world.status().rekeys_refused["unknown_spi"], 1);
-    assert_eq!(world.sealing(), [TEK.0]);
+    assert_eq!(world.outbound_spis(), [TEK.0]);
 }
 
 #[test]
-fn an_answer_that_a_push_has_overtaken_is_not_taken() {
+fn rejects_registration_older_than_last_push() {
     let mut world = World::registered();
-    let replacing = world.build(
+    let replacing = world.build_push(
         KEK,
-        &only(vec![tek_policy(NEXT)]),
+        &policy_with_teks(vec![tek_policy(NEXT_TEK)]),
         &[Delete::Teks(vec![TEK])],
     );
-    world.overtaking = Some(replacing);
+    world.racing_push = Some(replacing);
     world.servers[1] = None;
     register_again(&mut world);
-    world.policy.teks = vec![tek_policy(NEXT)];
+    world.policy.teks = vec![tek_policy(NEXT_TEK)];
     assert_eq!(world.status().registrations, 1);
     world.run(10);
-    assert_eq!(world.sealing(), [NEXT.0]);
+    assert_eq!(world.outbound_spis(), [NEXT_TEK.0]);
 }
 
 #[test]
-fn silence_and_refusals_are_told_apart_and_never_lead_to_the_other_protocol() {
+fn distinguishes_timeouts_from_rejections_without_protocol_fallback() {
     let reason = |change: fn(&mut World)| {
         let mut world = World::new(FailureMode::FailClosed);
         change(&mut world);
@@ -204,18 +204,18 @@ fn silence_and_refusals_are_told_apart_and_never_lead_to_the_other_protocol() {
         "AuthenticationFailed"
     );
     assert_eq!(
-        reason(|it| it.refusal = Some(NotifyType::INVALID_ID_INFORMATION)),
+        reason(|it| it.rejection = Some(NotifyType::INVALID_ID_INFORMATION)),
         "UnknownGroup"
     );
 }
 
 /// Returns unsupported TEK policies for [`OTHER_HOST`], each with a substring of the expected
 /// error.
-fn lacking() -> Vec<(TekPolicy, &'static str)> {
-    let with = |change: fn(&mut TekPolicy), words| {
-        let mut tek = for_other_traffic(NEXT);
+fn unsupported_teks() -> Vec<(TekPolicy, &'static str)> {
+    let with = |change: fn(&mut TekPolicy), expected_cause| {
+        let mut tek = tek_for_other_host(NEXT_TEK);
         change(&mut tek);
-        (tek, words)
+        (tek, expected_cause)
     };
     const CBC: EspTransform = EspTransform::AesCbc(AesKeyLength::Aes256, HashAlgorithm::Sha1);
     vec![
@@ -234,12 +234,15 @@ fn lacking() -> Vec<(TekPolicy, &'static str)> {
 }
 
 #[test]
-fn what_is_ordered_in_a_way_that_we_lack_is_held_back_also_by_a_member_that_fails_open() {
+fn blocks_traffic_of_unsupported_tek_even_when_failing_open() {
     let mixed = TekPolicy {
         direction: Direction::Receive,
-        ..for_other_traffic(NEXT)
+        ..tek_for_other_host(NEXT_TEK)
     };
-    for (tek, words) in lacking().into_iter().chain([(mixed, "same direction")]) {
+    for (tek, expected_cause) in unsupported_teks()
+        .into_iter()
+        .chain([(mixed, "same direction")])
+    {
         for mode in [FailureMode::FailOpen, FailureMode::FailClosed] {
             let mut world = World::new(mode);
             world.policy.teks.push(tek.clone());
@@ -250,53 +253,61 @@ fn what_is_ordered_in_a_way_that_we_lack_is_held_back_also_by_a_member_that_fail
                 (Some("PolicyUnusable"), 0)
             );
             assert!(
-                status.last_error.expect("a cause").contains(words),
-                "{words}"
+                status.last_error.expect("a cause").contains(expected_cause),
+                "{expected_cause}"
             );
             let plan = world.member.traffic_plan();
             match mode {
-                FailureMode::FailOpen => assert!(world.protects(FIRST) && world.protects(OTHER)),
+                FailureMode::FailOpen => {
+                    assert!(world.protects(FIRST_HOST) && world.protects(OTHER_HOST))
+                }
                 FailureMode::FailClosed => assert!(plan.closed && plan.entries.is_empty()),
             }
             world.policy.teks.pop();
             world.run(31);
             assert!(
-                world.status().registered && !world.protects(OTHER),
-                "{words}"
+                world.status().registered && !world.protects(OTHER_HOST),
+                "{expected_cause}"
             );
         }
     }
 }
 
 #[test]
-fn what_a_push_orders_in_such_a_way_is_held_back_at_once_and_other_traffic_goes_on() {
-    for (tek, words) in lacking() {
+fn unsupported_tek_in_push_blocks_only_its_own_traffic() {
+    for (tek, expected_cause) in unsupported_teks() {
         let mut world = World::registered();
         world.policy.teks.push(tek.clone());
         world.push(vec![tek]);
-        assert!(world.protects(OTHER), "{words}");
+        assert!(world.protects(OTHER_HOST), "{expected_cause}");
         world.run(10);
-        assert!(world.protects(OTHER) && world.protects(FIRST), "{words}");
-        assert_eq!(world.sealing(), [TEK.0]);
+        assert!(
+            world.protects(OTHER_HOST) && world.protects(FIRST_HOST),
+            "{expected_cause}"
+        );
+        assert_eq!(world.outbound_spis(), [TEK.0]);
         let cause = world.status().last_error.expect("a cause");
-        assert!(cause.contains(words), "{cause}");
+        assert!(cause.contains(expected_cause), "{cause}");
     }
 }
 
 #[test]
-fn only_a_registration_lets_traffic_go_unencrypted_and_any_push_stops_that() {
+fn only_registration_enables_receive_only_but_push_can_disable_it() {
     let receiving = |tek| TekPolicy {
         direction: Direction::Receive,
         ..tek
     };
-    for (encrypting, _) in lacking().into_iter().chain([(for_other_traffic(NEXT), "")]) {
+    for (encrypting, _) in unsupported_teks()
+        .into_iter()
+        .chain([(tek_for_other_host(NEXT_TEK), "")])
+    {
         let mut world = World::registered();
-        world.push(vec![receiving(for_other_traffic(Spi(0x3000)))]);
-        assert!(world.protects(FIRST));
+        world.push(vec![receiving(tek_for_other_host(Spi(0x3000)))]);
+        assert!(world.protects(FIRST_HOST));
         world.policy.teks = vec![receiving(tek_policy(TEK))];
         world.run(10);
-        assert!(!world.protects(FIRST) && !world.status().sends_encrypted);
+        assert!(!world.protects(FIRST_HOST) && !world.status().sends_encrypted);
         world.push(vec![encrypting]);
-        assert!(world.protects(OTHER));
+        assert!(world.protects(OTHER_HOST));
     }
 }

@@ -13,7 +13,7 @@ fn registered_for(world: &World, reason: RegistrationReason) -> bool {
 }
 
 #[test]
-fn a_copy_uses_no_key_before_it_has_another_sender_id_and_lets_nothing_go_in_clear() {
+fn clone_blocks_traffic_until_it_has_new_sender_id() {
     let mut world = World::registered(1);
     world.run_for(Duration::from_secs(10));
     let before = world.status().sender_id;
@@ -33,13 +33,13 @@ fn a_copy_uses_no_key_before_it_has_another_sender_id_and_lets_nothing_go_in_cle
 }
 
 #[test]
-fn a_member_that_stood_still_goes_on_and_registers_over_a_new_ike_sa() {
+fn suspended_member_keeps_keys_and_reregisters_over_new_ike_sa() {
     let mut world = World::registered(1);
     let (before, attempts) = (world.status().sender_id, world.attempts.len());
-    world.member.handle_standstill(world.now);
+    world.member.handle_suspension(world.now);
     assert_eq!(world.spis(), [0x1700], "the keys stay in use");
     world.run_until_registered();
-    assert!(registered_for(&world, RegistrationReason::StoodStill));
+    assert!(registered_for(&world, RegistrationReason::Suspended));
     assert_eq!(world.attempts.len(), attempts + 1);
     assert_ne!(world.status().sender_id, before);
 }

@@ -50,9 +50,9 @@ pub(crate) struct Group {
     pub(crate) sender_id_bits: u16,
     pub(crate) kek_end: Instant,
     /// Whether to act as a third-party key server, which sends no private attributes.
-    pub(crate) foreign: bool,
+    pub(crate) third_party: bool,
     /// Whether registrations include a Rekey SA.
-    pub(crate) rekeys: bool,
+    pub(crate) has_rekey_sa: bool,
     /// Whether registrations include a Sender-ID.
     pub(crate) grants_sender_ids: bool,
     next_sender_id: u32,
@@ -65,7 +65,7 @@ pub(crate) struct Group {
 
 /// Optional contents of a rekey message, in addition to TEKs.
 #[derive(Default)]
-pub(crate) struct Extra {
+pub(crate) struct RekeyOptions {
     pub(crate) deletes: Vec<Delete>,
     pub(crate) new_rekey_sa: bool,
 }
@@ -86,8 +86,8 @@ impl Group {
             },
             sender_id_bits: 24,
             kek_end: now + Duration::from_secs(86_400),
-            foreign: false,
-            rekeys: true,
+            third_party: false,
+            has_rekey_sa: true,
             grants_sender_ids: true,
             next_sender_id: 0,
             rekey_spi: 1,
@@ -131,12 +131,12 @@ impl Group {
         let mut rekey = self.rekey_policy(now, true);
         rekey.initial_message_id = (self.message_id != 0).then_some(self.message_id);
         let mut policies = Vec::new();
-        if self.rekeys {
+        if self.has_rekey_sa {
             policies.push(SaPolicy::Rekey(rekey));
         }
         policies.extend(live.iter().map(|tek| SaPolicy::Data(data_policy(tek, now))));
         let keys = GrantKeys {
-            rekey: self.rekeys.then(|| RekeyKeyGrant {
+            rekey: self.has_rekey_sa.then(|| RekeyKeyGrant {
                 spi: self.rekey_spi(),
                 key: RekeyKey::Plain(self.rekey_material()),
             }),
@@ -161,16 +161,21 @@ impl Group {
     }
 
     /// Builds the datagrams of a rekey that carries the TEKs in `spis`.
-    pub(crate) fn rekey(&mut self, now: Instant, spis: &[u32], extra: &Extra) -> Vec<Vec<u8>> {
-        let carrier = self.rekey_spi();
-        let carrier_keys = self.rekey_keys();
+    pub(crate) fn rekey(
+        &mut self,
+        now: Instant,
+        spis: &[u32],
+        options: &RekeyOptions,
+    ) -> Vec<Vec<u8>> {
+        let current_spi = self.rekey_spi();
+        let current_keys = self.rekey_keys();
         let message_id = self.message_id;
         self.message_id += 1;
-        if extra.new_rekey_sa {
+        if options.new_rekey_sa {
             self.rekey_spi += 1;
             self.message_id = 0;
         }
-        let named: Vec<&Tek> = self
+        let selected: Vec<&Tek> = self
             .teks
             .iter()
             .filter(|tek| spis.contains(&tek.spi))
@@ -178,35 +183,40 @@ impl Group {
         let mut policies: Vec<SaPolicy> = Vec::new();
         let new_material = self.rekey_material();
         let mut keys = KeyUpdate::default();
-        if extra.new_rekey_sa {
+        if options.new_rekey_sa {
             policies.push(SaPolicy::Rekey(self.rekey_policy(now, false)));
             keys.rekey = Some((self.rekey_spi(), NewRekeyKey::Plain(&new_material)));
         }
         policies.extend(
-            named
+            selected
                 .iter()
                 .map(|tek| SaPolicy::Data(data_policy(tek, now))),
         );
-        let materials: Vec<(Spi, Secret)> = named
+        let materials: Vec<(Spi, Secret)> = selected
             .iter()
             .map(|tek| (Spi(tek.spi), material(tek)))
             .collect();
         keys.data = materials.iter().map(|(spi, key)| (*spi, key)).collect();
         let gsa = self.payload(policies, now, false);
-        let states_policy = !gsa.policies.is_empty();
+        let has_policy = !gsa.policies.is_empty();
         let message = RekeyMessage {
-            spi: carrier,
+            spi: current_spi,
             message_id,
-            gsa: states_policy.then_some(&gsa),
+            gsa: has_policy.then_some(&gsa),
             keys,
-            deletes: &extra.deletes,
+            deletes: &options.deletes,
             notifies: &[],
         };
-        build(&message, &carrier_keys, &self.signer, Some(FRAGMENT_SIZE)).expect("a valid message")
+        build(&message, &current_keys, &self.signer, Some(FRAGMENT_SIZE)).expect("a valid message")
     }
 
     /// Builds an in-band rekey that carries the TEKs in `spis` and optionally a new Rekey SA.
-    pub(crate) fn inband(&mut self, now: Instant, spis: &[u32], new_rekey_sa: bool) -> InbandRekey {
+    pub(crate) fn inband_rekey(
+        &mut self,
+        now: Instant,
+        spis: &[u32],
+        new_rekey_sa: bool,
+    ) -> InbandRekey {
         if new_rekey_sa {
             self.rekey_spi += 1;
             self.message_id = 0;
@@ -215,9 +225,9 @@ impl Group {
         if new_rekey_sa {
             policies.push(SaPolicy::Rekey(self.rekey_policy(now, false)));
         }
-        let named = self.teks.iter().filter(|tek| spis.contains(&tek.spi));
+        let selected = self.teks.iter().filter(|tek| spis.contains(&tek.spi));
         let mut data = Vec::new();
-        for tek in named {
+        for tek in selected {
             policies.push(SaPolicy::Data(data_policy(tek, now)));
             data.push((Spi(tek.spi), material(tek)));
         }
@@ -238,14 +248,14 @@ impl Group {
             policies,
             group_wide: Some(self.group_wide(now, registration)),
         };
-        if !self.foreign {
+        if !self.third_party {
             return gsa;
         }
         let mut gsa = gsa.without_private_attributes();
         for policy in &mut gsa.policies {
             // Omit the lifetime, as RFC 9838 §4.4.2.2 advises for in-band rekeying.
             if let SaPolicy::Data(policy) = policy
-                && !self.rekeys
+                && !self.has_rekey_sa
             {
                 policy.lifetime_seconds = None;
             }
@@ -254,9 +264,9 @@ impl Group {
     }
 
     fn rekey_spi(&self) -> RekeySpi {
-        let mut octets = [self.rekey_spi; 16];
-        octets[0] = self.id.to_be_bytes()[3];
-        RekeySpi(octets)
+        let mut bytes = [self.rekey_spi; 16];
+        bytes[0] = self.id.to_be_bytes()[3];
+        RekeySpi(bytes)
     }
 
     fn rekey_material(&self) -> Secret {
@@ -346,7 +356,7 @@ fn data_policy(tek: &Tek, now: Instant) -> DataSaPolicy {
     let range = tek
         .network
         .map_or(AddressRange::ANY_V4, |network| range(network, 16));
-    let flows = TrafficSelector::addresses(range);
+    let flows = TrafficSelector::from_addresses(range);
     let transforms = vec![
         tek.encryption.clone(),
         Transform::sequence_numbers(tek.numbers),

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gikev2::responder::Refusal;
+use gikev2::responder::RegistrationRejection;
 use gikev2::wire::{Delete, EncryptionId, ProtocolId, RekeySpi, Spi as WireSpi, Transform};
 use gm_core::data_plane::SecurityAssociation;
 use gm_core::member::{KeyPhase, MemberEventKind, RegistrationReason};
 
 use gm_core::esp::Spi;
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::World;
 
 fn seconds(count: u64) -> Duration {
@@ -25,27 +25,27 @@ fn sa(world: &World, spi: u32) -> Arc<SecurityAssociation> {
 
 /// Returns whether two instants differ by at most 10 ms, which allows for the wire format's
 /// millisecond precision.
-fn close(one: Instant, other: Instant) -> bool {
-    one.max(other) - one.min(other) <= Duration::from_millis(10)
+fn approx_eq(left: Instant, right: Instant) -> bool {
+    left.max(right) - left.min(right) <= Duration::from_millis(10)
 }
 
 /// Registers a member and delivers a rekey with a TEK that activates in 5 s. Also returns the
 /// activation time.
-fn rekeyed() -> (World, Instant) {
+fn rekeyed_world() -> (World, Instant) {
     let mut world = World::registered(1);
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     (world, activation)
 }
 
 #[test]
-fn a_new_key_is_accepted_at_once_used_from_its_activation_and_the_old_one_stays_a_while() {
-    let (mut world, activation) = rekeyed();
+fn rollover_follows_activation_and_deactivation_delays() {
+    let (mut world, activation) = rekeyed_world();
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
     assert!(
-        close(new.activate_at, activation),
+        approx_eq(new.activate_at, activation),
         "all senders switch keys at the same time"
     );
     assert_eq!(
@@ -74,11 +74,11 @@ fn a_new_key_is_accepted_at_once_used_from_its_activation_and_the_old_one_stays_
 }
 
 #[test]
-fn a_rekey_is_acknowledged_and_so_is_every_copy_which_changes_nothing() {
+fn duplicate_rekey_is_acknowledged_but_not_reapplied() {
     let mut world = World::registered(1);
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.acknowledgements.len(), 1);
     let before = sa(&world, 0x2000).activate_at;
@@ -92,31 +92,31 @@ fn a_rekey_is_acknowledged_and_so_is_every_copy_which_changes_nothing() {
 }
 
 #[test]
-fn a_rekey_that_arrives_late_takes_effect_when_it_does_elsewhere() {
+fn late_rekey_keeps_original_activation_time() {
     let mut world = World::registered(1);
     let activation = world.now + seconds(30);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.run_for(seconds(12));
     world.deliver_rekey(&datagrams);
-    assert!(close(sa(&world, 0x2000).activate_at, activation));
+    assert!(approx_eq(sa(&world, 0x2000).activate_at, activation));
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::RekeyAccepted { age, .. } if *age >= seconds(11))));
 }
 
 #[test]
-fn a_staged_key_can_be_called_earlier() {
+fn rekey_can_bring_staged_key_forward() {
     let mut world = World::registered(1);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1000), seconds(3600));
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     // Simulate a forced rekey: the staged key activates in one second, and a new key is staged.
     world.groups[0].teks[1].activation = now + seconds(1);
     world.groups[0].add_tek(0x3000, now + seconds(2000), seconds(3600));
-    let datagrams = world.groups[0].rekey(now, &[0x2000, 0x3000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000, 0x3000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    assert!(close(sa(&world, 0x2000).activate_at, now + seconds(1)));
+    assert!(approx_eq(sa(&world, 0x2000).activate_at, now + seconds(1)));
     assert_eq!(
         sa(&world, 0x1700).stop_sending_at,
         sa(&world, 0x2000).activate_at
@@ -128,22 +128,22 @@ fn a_staged_key_can_be_called_earlier() {
 }
 
 #[test]
-fn replaced_keys_leave_no_gap_even_when_the_staged_one_is_deleted_too() {
+fn deleting_active_and_staged_keys_leaves_no_gap() {
     let mut world = World::registered(1);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1000), seconds(3600));
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.groups[0].add_tek(0x3000, now + seconds(1), seconds(3600));
     world.groups[0].add_tek(0x4000, now + seconds(1000), seconds(3600));
-    let extra = Extra {
+    let options = RekeyOptions {
         deletes: vec![Delete::Data {
             protocol: ProtocolId::ESP,
             spis: vec![WireSpi(0x1700), WireSpi(0x2000)],
         }],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
-    let datagrams = world.groups[0].rekey(now, &[0x3000, 0x4000], &extra);
+    let datagrams = world.groups[0].rekey(now, &[0x3000, 0x4000], &options);
     world.deliver_rekey(&datagrams);
     assert_eq!(
         sa(&world, 0x1700).stop_sending_at,
@@ -158,21 +158,21 @@ fn replaced_keys_leave_no_gap_even_when_the_staged_one_is_deleted_too() {
 }
 
 #[test]
-fn a_deleted_key_goes_on_until_its_successor_is_used_also_when_our_clock_was_fast() {
+fn deleted_key_lasts_until_successor_activates_despite_fast_clock() {
     let mut world = World::registered(1);
     world.run_for(seconds(100));
     // Simulate a fast member clock by setting the group's clock back.
     world.groups[0].start += seconds(3);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(5), seconds(3600));
-    let extra = Extra {
+    let options = RekeyOptions {
         deletes: vec![Delete::Data {
             protocol: ProtocolId::ESP,
             spis: vec![WireSpi(0x1700)],
         }],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &extra);
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &options);
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(1));
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
@@ -184,17 +184,17 @@ fn a_deleted_key_goes_on_until_its_successor_is_used_also_when_our_clock_was_fas
 }
 
 #[test]
-fn rekeys_go_on_over_a_new_rekey_sa() {
+fn rekeys_continue_over_new_rekey_sa() {
     let mut world = World::registered(1);
-    let extra = Extra {
+    let options = RekeyOptions {
         new_rekey_sa: true,
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
-    let datagrams = world.groups[0].rekey(world.now, &[], &extra);
+    let datagrams = world.groups[0].rekey(world.now, &[], &options);
     world.deliver_rekey(&datagrams);
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700, 0x2000]);
     assert_eq!(world.status().registrations, 1);
@@ -203,7 +203,7 @@ fn rekeys_go_on_over_a_new_rekey_sa() {
 #[test]
 fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
     let mut world = World::registered(1);
-    let extra = Extra {
+    let options = RekeyOptions {
         deletes: vec![
             Delete::Data {
                 protocol: ProtocolId::ESP,
@@ -211,9 +211,9 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
             },
             Delete::Rekey(vec![RekeySpi::ZERO]),
         ],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
-    let datagrams = world.groups[0].rekey(world.now, &[], &extra);
+    let datagrams = world.groups[0].rekey(world.now, &[], &options);
     let excluded_at = world.now;
     world.deliver_rekey(&datagrams);
     assert!(world.has_event(|event| *event == MemberEventKind::Excluded));
@@ -237,10 +237,10 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
 }
 
 #[test]
-fn who_is_refused_says_so_and_may_still_receive_with_the_keys_it_has() {
+fn rejected_member_reports_reason_and_keeps_its_keys() {
     let mut world = World::registered(1);
     assert!(world.member.take_changed());
-    world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
+    world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     let now = world.now;
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_for(seconds(5));
@@ -258,7 +258,7 @@ fn who_is_refused_says_so_and_may_still_receive_with_the_keys_it_has() {
 }
 
 #[test]
-fn without_rekeys_the_member_registers_before_its_last_key_ends_and_loses_nothing() {
+fn reregisters_before_last_key_expires_without_rekeys() {
     let mut world = World::registered(1);
     let end = world.groups[0].teks[0].end;
     world.groups[0].add_tek(0x2000, end - seconds(200), seconds(3600));
@@ -277,18 +277,18 @@ fn without_rekeys_the_member_registers_before_its_last_key_ends_and_loses_nothin
 }
 
 #[test]
-fn packets_under_a_key_of_the_past_cause_no_registration() {
-    let (mut world, _) = rekeyed();
+fn expired_spi_does_not_trigger_registration() {
+    let (mut world, _) = rekeyed_world();
     world.run_for(seconds(60));
     assert_eq!(world.spis(), [0x2000]);
-    let (here, there) = ("10.1.0.2", "10.1.0.9");
+    let (local, peer) = ("10.1.0.2", "10.1.0.9");
     let address = |text: &str| text.parse().expect("address");
     for _ in 0..5 {
         world.member.handle_unknown_spi(
             world.now,
             Spi(0x1700),
-            address(there),
-            address(here),
+            address(peer),
+            address(local),
             &mut world.entropy,
         );
         world.run_for(seconds(5));
@@ -301,7 +301,7 @@ fn packets_under_a_key_of_the_past_cause_no_registration() {
 }
 
 #[test]
-fn a_rekey_sa_near_its_end_is_renewed_by_registration() {
+fn reregisters_before_rekey_sa_expires() {
     let mut world = World::new(1);
     world.groups[0].kek_end = world.now + seconds(600);
     world.run_until_registered();
@@ -313,7 +313,7 @@ fn a_rekey_sa_near_its_end_is_renewed_by_registration() {
 }
 
 #[test]
-fn after_the_last_keys_end_nothing_is_held_and_nothing_goes_clear() {
+fn traffic_stays_blocked_after_all_keys_expire() {
     let mut world = World::registered(2);
     world.set_servers_up(false);
     world.run_for(seconds(3590));
@@ -336,9 +336,9 @@ fn after_the_last_keys_end_nothing_is_held_and_nothing_goes_clear() {
 }
 
 #[test]
-fn a_member_whose_only_key_came_at_its_end_registers_again() {
+fn reregisters_if_only_key_arrives_just_before_expiry() {
     let mut world = World::new(1);
-    world.punctual = true;
+    world.exact_timers = true;
     world.groups[0].teks[0].end = world.now + seconds(1);
     world.run_until_registered();
     assert_eq!(world.spis(), [0x1700]);
@@ -349,7 +349,7 @@ fn a_member_whose_only_key_came_at_its_end_registers_again() {
 }
 
 #[test]
-fn a_registration_replaces_what_it_does_not_name() {
+fn registration_retires_keys_that_it_omits() {
     let mut world = World::registered(1);
     world.groups[0].teks.clear();
     let now = world.now;
@@ -367,12 +367,12 @@ fn a_registration_replaces_what_it_does_not_name() {
 }
 
 #[test]
-fn a_rekey_with_a_cipher_that_we_lack_leads_to_a_registration_and_changes_no_key() {
+fn rekey_with_unsupported_cipher_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
     world.groups[0].teks[1].encryption = Transform::encryption(EncryptionId::AES_CBC, Some(256));
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700]);
     assert!(
@@ -384,7 +384,7 @@ fn a_rekey_with_a_cipher_that_we_lack_leads_to_a_registration_and_changes_no_key
 }
 
 #[test]
-fn a_registration_replaces_a_key_under_its_own_spi() {
+fn registration_replaces_key_with_same_spi() {
     let mut world = World::registered(1);
     let key = |world: &World| sa(world, 0x1700).key.key().to_vec();
     let before = key(&world);

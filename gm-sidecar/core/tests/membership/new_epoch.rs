@@ -6,13 +6,13 @@ use std::time::Duration;
 use gikev2::wire::Delete;
 use gm_core::member::MemberEventKind;
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::World;
 
-const MILLISECONDS: Duration = Duration::from_millis(100);
+const TIME_STEP: Duration = Duration::from_millis(100);
 
 /// Returns the SPIs of the keys that the member can currently send with.
-fn sends_with(world: &World) -> Vec<u32> {
+fn outbound_spis(world: &World) -> Vec<u32> {
     let plane = world.member.data_plane();
     let active = plane.associations.iter().filter(|sa| {
         sa.activate_at <= world.now && world.now < sa.stop_sending_at && !sa.sender_ids.is_empty()
@@ -21,7 +21,7 @@ fn sends_with(world: &World) -> Vec<u32> {
 }
 
 #[test]
-fn the_keys_of_the_epoch_before_go_on_until_those_of_the_new_one_are_in_use() {
+fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     let mut world = World::registered(1);
     let began = world.now;
     // The active key expires before the new epoch starts, but its successor is already staged.
@@ -32,13 +32,13 @@ fn the_keys_of_the_epoch_before_go_on_until_those_of_the_new_one_are_in_use() {
         began + Duration::from_secs(63),
         Duration::from_secs(3600),
     );
-    let datagrams = group.rekey(began, &[0x1700, 0x2000], &Extra::default());
+    let datagrams = group.rekey(began, &[0x1700, 0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(Duration::from_secs(60));
     let (epoch, group) = (world.now, &mut world.groups[0]);
-    let extra = Extra {
+    let extra = RekeyOptions {
         deletes: vec![Delete::exclusion()],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
     let datagrams = group.rekey(epoch, &[], &extra);
     group.begin_epoch();
@@ -52,13 +52,13 @@ fn the_keys_of_the_epoch_before_go_on_until_those_of_the_new_one_are_in_use() {
     while world.now < first {
         let staged = world.now >= began + Duration::from_secs(63);
         let expected = if staged { 0x2000 } else { 0x1700 };
-        assert_eq!(sends_with(&world), [expected], "{:?}", world.now - epoch);
-        world.run_for(MILLISECONDS);
+        assert_eq!(outbound_spis(&world), [expected], "{:?}", world.now - epoch);
+        world.run_for(TIME_STEP);
     }
     // Allow for the network delay of the registration.
-    world.run_for(MILLISECONDS);
+    world.run_for(TIME_STEP);
     assert_eq!(world.status().registrations, 2);
-    assert_eq!(sends_with(&world), [0x5000]);
+    assert_eq!(outbound_spis(&world), [0x5000]);
     // The old key is still accepted, because other members may switch slightly later.
     assert!(world.spis().contains(&0x2000));
     world.run_for(Duration::from_secs(3));

@@ -3,7 +3,7 @@
 use crds::member_config::MemberDirection;
 use std::time::Duration;
 
-use gikev2::responder::Refusal;
+use gikev2::responder::RegistrationRejection;
 use gikev2::wire::{
     AccessAction, AccessList, Delete, Direction as WireDirection, EncryptionId, NotifyType,
     ProtocolId, Spi, Transform,
@@ -14,7 +14,7 @@ use gm_core::member::MemberEventKind;
 use gm_core::member::traffic_plan::{Origin, Treatment};
 use gm_core::spd::{Action, AddressRange, Selector};
 
-use super::group::{Extra, deny, permit};
+use super::group::{RekeyOptions, deny, permit};
 use super::world::{World, settings};
 
 fn seconds(count: u64) -> Duration {
@@ -29,11 +29,11 @@ pub(crate) fn treatments(world: &World) -> Vec<(Origin, Treatment)> {
         .collect()
 }
 
-pub(crate) const BOTH: Treatment = Treatment::Protect {
+pub(crate) const PROTECT_BOTH: Treatment = Treatment::Protect {
     outbound: true,
     inbound: true,
 };
-const NEITHER: Treatment = Treatment::Protect {
+const PROTECT_NEITHER: Treatment = Treatment::Protect {
     outbound: false,
     inbound: false,
 };
@@ -42,9 +42,9 @@ const NEITHER: Treatment = Treatment::Protect {
 #[test]
 fn local_bypass_comes_first_then_each_groups_list_in_order() {
     let mut first = settings(7, 1);
-    let network = AddressRange::network("10.9.0.0/16".parse().expect("network"));
+    let network = AddressRange::from_network("10.9.0.0/16".parse().expect("network"));
     first.bypass = vec![Selector::between(network, network)];
-    let mut world = World::with(vec![first, settings(8, 1)], 1);
+    let mut world = World::with_settings(vec![first, settings(8, 1)], 1);
     world.groups[0].access_list = AccessList {
         entries: vec![deny([10, 1, 9, 0], 24), permit([10, 1, 0, 0], 16)],
     };
@@ -52,10 +52,10 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Local, Treatment::Clear),
-            (Origin::Group(7), Treatment::Clear),
-            (Origin::Group(7), BOTH),
-            (Origin::Group(8), BOTH),
+            (Origin::Local, Treatment::Plaintext),
+            (Origin::Group(7), Treatment::Plaintext),
+            (Origin::Group(7), PROTECT_BOTH),
+            (Origin::Group(8), PROTECT_BOTH),
         ]
     );
     let plane = world.member.data_plane();
@@ -67,16 +67,19 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
 
 // GET VPN row 107
 #[test]
-fn of_a_group_that_takes_a_member_no_more_only_the_members_own_list_remains_once_it_is_cleared() {
+fn only_local_bypass_remains_after_fresh_registration_is_rejected() {
     let mut own = settings(7, 1);
-    let network = AddressRange::network("10.9.0.0/16".parse().expect("network"));
+    let network = AddressRange::from_network("10.9.0.0/16".parse().expect("network"));
     own.bypass = vec![Selector::between(network, network)];
-    let mut world = World::with(vec![own], 1);
+    let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
-    let local = (Origin::Local, Treatment::Clear);
-    assert_eq!(treatments(&world), [local, (Origin::Group(7), BOTH)]);
+    let local = (Origin::Local, Treatment::Plaintext);
+    assert_eq!(
+        treatments(&world),
+        [local, (Origin::Group(7), PROTECT_BOTH)]
+    );
 
-    world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
+    world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     world.member.memberships_mut()[0].register_again(world.now, true);
     world.run_for(seconds(60));
     assert_eq!(treatments(&world), [local]);
@@ -84,15 +87,15 @@ fn of_a_group_that_takes_a_member_no_more_only_the_members_own_list_remains_once
 }
 
 #[test]
-fn a_refused_member_that_only_receives_says_that_it_asked_as_a_sender() {
+fn rejection_of_receive_only_member_mentions_sender_id_request() {
     for (direction, explains) in [
         (MemberDirection::InboundOnly, true),
         (MemberDirection::Inherit, false),
     ] {
         let mut own = settings(7, 1);
         own.direction = direction;
-        let mut world = World::with(vec![own], 1);
-        world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
+        let mut world = World::with_settings(vec![own], 1);
+        world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
         world.run_for(seconds(5));
         assert!(world.has_event(|event| matches!(event,
             MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("also requests a Sender-ID") == explains)));
@@ -100,8 +103,8 @@ fn a_refused_member_that_only_receives_says_that_it_asked_as_a_sender() {
 }
 
 #[test]
-fn a_member_of_two_groups_is_closed_until_both_admitted_it() {
-    let mut world = World::with(vec![settings(7, 1), settings(8, 1)], 1);
+fn fails_closed_until_registered_with_all_groups() {
+    let mut world = World::with_settings(vec![settings(7, 1), settings(8, 1)], 1);
     world.groups.remove(1);
     world.run_for(seconds(5));
     assert_eq!(world.spis(), [0x1700]);
@@ -118,25 +121,25 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
             WireDirection::Both,
             MemberDirection::Inherit,
             Direction::Both,
-            BOTH,
+            PROTECT_BOTH,
         ),
         (
             WireDirection::ReceiveOnly,
             MemberDirection::Inherit,
             Direction::ReceiveOnly,
-            NEITHER,
+            PROTECT_NEITHER,
         ),
         (
             WireDirection::ReceiveOnly,
             MemberDirection::Bidirectional,
             Direction::Both,
-            BOTH,
+            PROTECT_BOTH,
         ),
         (
             WireDirection::Both,
             MemberDirection::InboundOnly,
             Direction::ReceiveOnly,
-            NEITHER,
+            PROTECT_NEITHER,
         ),
         (
             WireDirection::Both,
@@ -151,7 +154,7 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
     for (group, member, sends, treatment) in cases {
         let mut overridden = settings(7, 1);
         overridden.direction = member;
-        let mut world = World::with(vec![overridden], 1);
+        let mut world = World::with_settings(vec![overridden], 1);
         world.groups[0].direction = group;
         world.run_until_registered();
         assert_eq!(
@@ -172,7 +175,7 @@ fn a_rekey_can_change_list_and_direction() {
     let mut world = World::new(1);
     world.groups[0].direction = WireDirection::ReceiveOnly;
     world.run_until_registered();
-    assert_eq!(treatments(&world), [(Origin::Group(7), NEITHER)]);
+    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_NEITHER)]);
     assert!(world.member.take_changed());
     world.groups[0].direction = WireDirection::Both;
     world.groups[0]
@@ -181,26 +184,29 @@ fn a_rekey_can_change_list_and_direction() {
         .insert(0, deny([10, 1, 3, 0], 24));
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert!(world.member.take_changed());
     // Other members may still encrypt the flow that the new list exempts.
     assert_eq!(
         treatments(&world),
-        [(Origin::Group(7), NEITHER), (Origin::Group(7), BOTH)]
+        [
+            (Origin::Group(7), PROTECT_NEITHER),
+            (Origin::Group(7), PROTECT_BOTH)
+        ]
     );
     world.run_for(seconds(2));
     assert_eq!(
         treatments(&world),
         [
-            (Origin::Group(7), Treatment::Clear),
-            (Origin::Group(7), BOTH)
+            (Origin::Group(7), Treatment::Plaintext),
+            (Origin::Group(7), PROTECT_BOTH)
         ]
     );
 }
 
 #[test]
-fn a_flow_goes_on_in_clear_until_the_first_key_of_its_new_association_is_used() {
+fn newly_protected_flow_stays_plaintext_until_its_key_activates() {
     let mut world = World::registered(1);
     let now = world.now;
     let group = &mut world.groups[0];
@@ -209,12 +215,12 @@ fn a_flow_goes_on_in_clear_until_the_first_key_of_its_new_association_is_used() 
     let mut added = permit([10, 2, 0, 0], 16);
     added.action = AccessAction::Permit { association: 2 };
     group.access_list.entries.push(added);
-    let datagrams = group.rekey(now, &[0x2000], &Extra::default());
+    let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
 
     let group = Origin::Group(7);
     world.run_for(seconds(3));
-    assert_eq!(treatments(&world), [(group, BOTH)]);
+    assert_eq!(treatments(&world), [(group, PROTECT_BOTH)]);
     assert_eq!(world.member.data_plane().groups[0].rules.len(), 1);
     let plan = world.member.traffic_plan();
     assert_eq!(
@@ -232,33 +238,39 @@ fn a_flow_goes_on_in_clear_until_the_first_key_of_its_new_association_is_used() 
         outbound: true,
         inbound: false,
     };
-    assert_eq!(treatments(&world), [(group, BOTH), (group, sent_encrypted)]);
+    assert_eq!(
+        treatments(&world),
+        [(group, PROTECT_BOTH), (group, sent_encrypted)]
+    );
     world.run_for(seconds(1));
-    assert_eq!(treatments(&world), [(group, BOTH), (group, BOTH)]);
+    assert_eq!(
+        treatments(&world),
+        [(group, PROTECT_BOTH), (group, PROTECT_BOTH)]
+    );
 }
 
 #[test]
-fn nothing_goes_in_clear_because_the_keys_of_a_first_registration_are_not_in_use_yet() {
+fn first_registration_blocks_plaintext_before_keys_activate() {
     let mut world = World::new(1);
     world.groups[0].teks[0].activation = world.now + seconds(30);
     world.run_until_registered();
-    assert_eq!(treatments(&world), [(Origin::Group(7), BOTH)]);
+    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH)]);
 }
 
 #[test]
-fn the_old_key_protects_until_the_one_of_a_changed_association_is_active() {
+fn changed_association_uses_old_key_until_new_key_activates() {
     let mut world = World::registered(1);
     let now = world.now;
     let group = &mut world.groups[0];
     group.add_tek(0x2000, now + seconds(1), seconds(3600));
     group.teks[1].association = 2;
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
-    let extra = Extra {
+    let extra = RekeyOptions {
         deletes: vec![Delete::Data {
             protocol: ProtocolId::ESP,
             spis: vec![Spi(0x1700)],
         }],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
     let datagrams = group.rekey(now, &[0x2000], &extra);
     world.deliver_rekey(&datagrams);
@@ -276,7 +288,7 @@ fn the_old_key_protects_until_the_one_of_a_changed_association_is_active() {
 }
 
 #[test]
-fn who_registers_during_a_change_goes_on_with_the_old_key_until_the_new_one_is_used() {
+fn registration_during_policy_change_keeps_old_key_until_switchover() {
     let mut world = World::registered(1);
     let now = world.now;
     let group = &mut world.groups[0];
@@ -299,7 +311,7 @@ fn who_registers_during_a_change_goes_on_with_the_old_key_until_the_new_one_is_u
 }
 
 #[test]
-fn a_key_of_the_epoch_before_is_sealed_with_the_sender_id_that_was_ours_in_it() {
+fn old_epoch_key_keeps_its_original_sender_id() {
     let mut world = World::new(1);
     // Simulate another member taking Sender-ID 0.
     let now = world.now;
@@ -334,7 +346,7 @@ fn a_key_of_the_epoch_before_is_sealed_with_the_sender_id_that_was_ours_in_it() 
 }
 
 #[test]
-fn a_member_whose_clock_was_fast_changes_its_list_with_the_others() {
+fn access_list_switches_on_time_despite_fast_clock() {
     let mut world = World::registered(1);
     world.run_for(seconds(100));
     let group = &mut world.groups[0];
@@ -344,7 +356,7 @@ fn a_member_whose_clock_was_fast_changes_its_list_with_the_others() {
     group.access_list.entries.insert(0, deny([10, 1, 3, 0], 24));
     let now = world.now;
     group.add_tek(0x2000, now + seconds(1000), seconds(3600));
-    let datagrams = group.rekey(now, &[0x2000], &Extra::default());
+    let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     let first = |world: &World| world.member.data_plane().groups[0].rules[0].action;
     world.run_for(seconds(4));
@@ -354,7 +366,7 @@ fn a_member_whose_clock_was_fast_changes_its_list_with_the_others() {
 }
 
 #[test]
-fn a_policy_with_a_cipher_that_we_lack_is_reported_and_not_asked_for_again_soon() {
+fn unsupported_cipher_is_reported_and_not_retried_soon() {
     let mut world = World::new(1);
     world.groups[0].teks[0].encryption = Transform::encryption(EncryptionId::AES_CBC, Some(256));
     world.run_for(seconds(3));
@@ -363,11 +375,11 @@ fn a_policy_with_a_cipher_that_we_lack_is_reported_and_not_asked_for_again_soon(
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::PolicyUnusable { cause } if cause.contains("not supported"))));
     assert_eq!(world.attempts.len(), 1, "the member must not retry yet");
-    assert_eq!(world.left_because, [NotifyType::NO_PROPOSAL_CHOSEN]);
+    assert_eq!(world.leave_reasons, [NotifyType::NO_PROPOSAL_CHOSEN]);
 }
 
 #[test]
-fn a_sender_id_that_does_not_fit_is_refused() {
+fn rejects_sender_id_wider_than_its_field() {
     let mut world = World::new(1);
     world.groups[0].sender_id_bits = 8;
     for _ in 0..256 {
@@ -381,7 +393,7 @@ fn a_sender_id_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn the_multicast_address_of_rekeys_is_known() {
+fn registration_provides_multicast_rekey_address() {
     let mut world = World::new(1);
     assert_eq!(world.member.memberships()[0].rekey_group(), None);
     world.run_until_registered();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gm_core::data_plane::AntiReplay;
 use gm_core::member::MemberEventKind;
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::World;
 
 fn seconds(count: u64) -> Duration {
@@ -13,11 +13,11 @@ fn seconds(count: u64) -> Duration {
 }
 
 /// Returns the key server's pseudotime in milliseconds.
-fn of_key_server(world: &World) -> u64 {
+fn key_server_pseudotime(world: &World) -> u64 {
     world.groups[0].pseudotime_ms(world.now)
 }
 
-fn of_member(world: &World) -> u64 {
+fn member_pseudotime(world: &World) -> u64 {
     world.status().pseudotime_milliseconds.expect("registered")
 }
 
@@ -28,45 +28,45 @@ fn a_member_that_joins_has_the_pseudotime_of_its_key_server() {
     world.groups[0].teks[0].window_ms = Some(5_000);
     world.groups[0].start -= seconds(86_400);
     world.run_until_registered();
-    assert!(of_key_server(&world) > 86_400_000);
-    assert!(of_key_server(&world).abs_diff(of_member(&world)) < 1_000);
+    assert!(key_server_pseudotime(&world) > 86_400_000);
+    assert!(key_server_pseudotime(&world).abs_diff(member_pseudotime(&world)) < 1_000);
     world.run_for(seconds(60));
-    assert!(of_key_server(&world).abs_diff(of_member(&world)) < 1_000);
+    assert!(key_server_pseudotime(&world).abs_diff(member_pseudotime(&world)) < 1_000);
 }
 
 // GET VPN row 137
 #[test]
 fn a_wall_clock_that_is_set_back_changes_neither_pseudotime_nor_keys() {
     let mut world = World::registered(1);
-    let before = of_member(&world);
+    let before = member_pseudotime(&world);
     world.wall_clock -= 3_600;
-    assert_eq!(of_member(&world), before);
+    assert_eq!(member_pseudotime(&world), before);
     world.run_for(seconds(7));
-    assert_eq!(of_member(&world), before + 7_000);
+    assert_eq!(member_pseudotime(&world), before + 7_000);
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700, 0x2000]);
     assert!(world.status().rekeys_refused.is_empty());
-    assert!(of_key_server(&world).abs_diff(of_member(&world)) < 1_000);
+    assert!(key_server_pseudotime(&world).abs_diff(member_pseudotime(&world)) < 1_000);
 }
 
 /// Builds a rekey with a TEK that activates in 30 s.
 fn rekey(world: &mut World) -> Vec<Vec<u8>> {
     let activation = world.now + seconds(30);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    world.groups[0].rekey(world.now, &[0x2000], &Extra::default())
+    world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default())
 }
 
 /// Returns the absolute error of the member's pseudotime in milliseconds.
 fn error_ms(world: &World) -> u64 {
-    of_key_server(world).abs_diff(of_member(world))
+    key_server_pseudotime(world).abs_diff(member_pseudotime(world))
 }
 
 // GET VPN rows 94, 140
 #[test]
-fn a_rekey_sets_a_clock_right_that_is_five_seconds_fast_or_slow() {
+fn rekey_corrects_five_second_clock_skew() {
     for fast in [true, false] {
         let mut world = World::registered(1);
         world.run_for(seconds(100));
@@ -89,7 +89,7 @@ fn a_rekey_sets_a_clock_right_that_is_five_seconds_fast_or_slow() {
 }
 
 #[test]
-fn a_late_copy_of_a_rekey_leaves_a_clock_alone_that_is_right() {
+fn late_rekey_does_not_skew_correct_clock() {
     let mut world = World::registered(1);
     let datagrams = rekey(&mut world);
     world.run_for(seconds(20));
@@ -100,7 +100,7 @@ fn a_late_copy_of_a_rekey_leaves_a_clock_alone_that_is_right() {
 }
 
 #[test]
-fn a_key_that_was_left_is_not_taken_again_when_the_time_of_the_key_server_went_back() {
+fn retired_key_is_not_reinstalled_when_key_server_time_goes_back() {
     let mut world = World::registered(1);
     let datagrams = rekey(&mut world);
     world.deliver_rekey(&datagrams);
@@ -111,7 +111,7 @@ fn a_key_that_was_left_is_not_taken_again_when_the_time_of_the_key_server_went_b
     let (now, group) = (world.now, &mut world.groups[0]);
     group.start += seconds(20);
     group.teks[1].activation = now + seconds(10);
-    let datagrams = group.rekey(now, &[0x1700, 0x2000], &Extra::default());
+    let datagrams = group.rekey(now, &[0x1700, 0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     for _ in 0..30 {
         world.run_for(seconds(1));
@@ -121,18 +121,18 @@ fn a_key_that_was_left_is_not_taken_again_when_the_time_of_the_key_server_went_b
 }
 
 #[test]
-fn who_holds_rekeys_and_answers_back_moves_a_clock_by_half_a_second_at_most() {
-    for held in [500, 900, 1_500, 20_000] {
+fn delaying_rekeys_and_responses_skews_clock_by_at_most_500_ms() {
+    for delay in [500, 900, 1_500, 20_000] {
         let mut world = World::registered(1);
-        world.time_answers_take = Duration::from_millis(held);
+        world.time_response_delay = Duration::from_millis(delay);
         for spi in 0x2000..0x2005 {
             let activation = world.now + seconds(60);
             world.groups[0].add_tek(spi, activation, seconds(3600));
-            let datagrams = world.groups[0].rekey(world.now, &[spi], &Extra::default());
+            let datagrams = world.groups[0].rekey(world.now, &[spi], &RekeyOptions::default());
             world.run_for(seconds(30));
             world.deliver_rekey(&datagrams);
             world.run_for(seconds(30));
-            assert!(error_ms(&world) <= 500, "responses delayed by {held} ms");
+            assert!(error_ms(&world) <= 500, "responses delayed by {delay} ms");
         }
         assert_eq!(world.status().rekeys_accepted, 5);
     }
@@ -140,24 +140,24 @@ fn who_holds_rekeys_and_answers_back_moves_a_clock_by_half_a_second_at_most() {
 
 // GET VPN rows 96, 234
 #[test]
-fn a_rekey_older_than_key_servers_repeat_it_is_refused_with_both_times_and_the_allowance() {
+fn rejects_too_old_rekey_and_reports_timestamps() {
     let mut world = World::registered(1);
     world.groups[0].rekey_span = 20;
-    let made = of_key_server(&world);
+    let created = key_server_pseudotime(&world);
     let datagrams = rekey(&mut world);
     world.run_for(seconds(31));
-    let ours = of_member(&world);
+    let ours = member_pseudotime(&world);
     world.events.clear();
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700]);
     let cause = format!(
-        "rekey too old: created at pseudotime {made} ms, local pseudotime is {ours} ms, maximum age is 30000 ms"
+        "rekey too old: created at pseudotime {created} ms, local pseudotime is {ours} ms, maximum age is 30000 ms"
     );
-    let refused = MemberEventKind::RekeyRefused {
+    let rejected = MemberEventKind::RekeyRejected {
         label: "too_old",
         cause,
     };
-    assert!(world.events.contains(&refused), "{:?}", world.events);
+    assert!(world.events.contains(&rejected), "{:?}", world.events);
     assert_eq!(world.status().rekeys_refused.get("too_old"), Some(&1));
     // A retransmission of the rejected rekey is not acknowledged either.
     world.deliver_rekey(&datagrams);
@@ -170,7 +170,7 @@ fn a_rekey_older_than_key_servers_repeat_it_is_refused_with_both_times_and_the_a
 }
 
 #[test]
-fn the_last_copy_that_a_key_server_may_send_is_taken() {
+fn accepts_rekey_just_within_max_age() {
     let mut world = World::registered(1);
     world.groups[0].rekey_span = 20;
     let datagrams = rekey(&mut world);
@@ -181,7 +181,7 @@ fn the_last_copy_that_a_key_server_may_send_is_taken() {
 
 // GET VPN row 141
 #[test]
-fn each_security_association_has_its_own_protection_against_replays() {
+fn anti_replay_settings_are_per_sa() {
     let mut world = World::new(1);
     let now = world.now;
     let teks = &mut world.groups[0].teks;
@@ -204,6 +204,9 @@ fn each_security_association_has_its_own_protection_against_replays() {
         .collect();
     assert_eq!(
         listed,
-        [(1, AntiReplay::time(seconds(5))), (2, AntiReplay::COUNTER)]
+        [
+            (1, AntiReplay::with_time_window(seconds(5))),
+            (2, AntiReplay::COUNTER)
+        ]
     );
 }

@@ -25,7 +25,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn flow() -> Selector {
-    let any = Family::V4.addresses();
+    let any = Family::V4.address_range();
     Selector {
         protocol: Some(6),
         source_ports: 8080..=8080,
@@ -40,14 +40,14 @@ fn reconfigure(world: &mut World, groups: Vec<GroupSettings>) -> Reconfigured {
 fn reconfigure_with(
     world: &mut World,
     groups: Vec<GroupSettings>,
-    allow_clear: Vec<Selector>,
+    allow_plaintext: Vec<Selector>,
 ) -> Reconfigured {
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
     world.member.reconfigure(
         groups,
         FailureMode::FailClosed,
-        allow_clear,
+        allow_plaintext,
         now,
         &mut entropy,
     )
@@ -55,7 +55,7 @@ fn reconfigure_with(
 
 // GET VPN row 149
 #[test]
-fn lists_and_directions_apply_at_once_and_nobody_registers() {
+fn bypass_and_direction_changes_apply_without_registration() {
     let mut world = World::registered(1);
     world.member.take_changed();
     let attempts = world.attempts.len();
@@ -69,7 +69,7 @@ fn lists_and_directions_apply_at_once_and_nobody_registers() {
     assert!(world.member.take_changed());
     let plan = world.member.traffic_plan();
     assert_eq!(plan.entries[0].selector, flow());
-    assert_eq!(plan.allow_clear, [flow()]);
+    assert_eq!(plan.allow_plaintext, [flow()]);
     let plane = world.member.data_plane();
     assert_eq!(plane.local_bypass, [flow()]);
     assert_eq!(plane.groups[0].direction, Direction::ReceiveOnly);
@@ -108,7 +108,7 @@ fn new_credentials_and_key_servers_wait_for_the_next_registration() {
 }
 
 #[test]
-fn a_new_certificate_makes_a_registration_soon_and_keys_go_on() {
+fn new_certificate_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let attempts = world.attempts.len();
     let mut new = settings(7, 1);
@@ -131,13 +131,13 @@ fn a_new_certificate_makes_a_registration_soon_and_keys_go_on() {
 }
 
 #[test]
-fn new_proposals_protect_the_next_registration_and_not_the_ike_sa_that_is_up() {
+fn new_proposals_apply_to_next_registration() {
     let mut world = World::registered(1);
     let offered = |world: &World| (world.status().proposals.len(), world.status().proposal);
     let hybrid = "AES256GCM-SHA384-X25519MLKEM768".to_owned();
     assert_eq!(offered(&world), (3, Some(hybrid)));
     let mut new = settings(7, 1);
-    new.proposals = vec![IkeProposal::with(KeyExchangeChoice::P384)];
+    new.proposals = vec![IkeProposal::from_key_exchange(KeyExchangeChoice::P384)];
     assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
     let now = world.now;
     world.member.memberships_mut()[0].register_again(now, false);
@@ -147,7 +147,7 @@ fn new_proposals_protect_the_next_registration_and_not_the_ike_sa_that_is_up() {
 }
 
 #[test]
-fn another_port_is_for_the_next_registration_and_not_for_the_ike_sa_that_is_up() {
+fn new_nat_traversal_mode_applies_to_next_registration() {
     let mut world = World::registered(1);
     let new = GroupSettings {
         nat_traversal: NatTraversal::Required,
@@ -166,7 +166,7 @@ fn another_port_is_for_the_next_registration_and_not_for_the_ike_sa_that_is_up()
 }
 
 #[test]
-fn another_name_registers_again_with_keys_in_force() {
+fn identity_change_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let mut new = settings(7, 1);
     new.identity = Identification::fqdn("renamed.member.getvpn");
@@ -188,7 +188,7 @@ fn another_name_registers_again_with_keys_in_force() {
 }
 
 #[test]
-fn a_key_server_that_is_not_trusted_any_more_voids_its_registration() {
+fn reregisters_when_key_server_is_no_longer_trusted() {
     let mut world = World::registered(2);
     let mut new = settings(7, 2);
     new.key_server_identities = vec![IdentityPattern::new(IdType::FQDN, "ks-1.keyserver.getvpn")];
@@ -199,7 +199,7 @@ fn a_key_server_that_is_not_trusted_any_more_voids_its_registration() {
 }
 
 #[test]
-fn a_group_added_later_holds_nothing_back() {
+fn adding_group_at_runtime_does_not_block_traffic() {
     let mut world = World::registered_with_spare_group(1, 8);
     let result = reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert_eq!(result.added, [8]);
@@ -239,7 +239,7 @@ fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
 }
 
 #[test]
-fn a_group_added_before_the_first_registration_is_waited_for_like_the_first() {
+fn group_added_before_first_registration_fails_closed() {
     let mut world = World::with_spare_group(1, 8);
     reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert!(world.member.is_closed());
@@ -249,7 +249,7 @@ fn a_group_added_before_the_first_registration_is_waited_for_like_the_first() {
 
 // GET VPN rows 12, 107, 147
 #[test]
-fn a_group_not_named_any_more_is_left_with_its_keys() {
+fn removing_group_leaves_it_and_deletes_its_keys() {
     let mut world = World::registered_with_spare_group(1, 8);
     let with_own_list = || GroupSettings {
         bypass: vec![flow()],
@@ -283,7 +283,7 @@ fn a_group_not_named_any_more_is_left_with_its_keys() {
 }
 
 #[test]
-fn new_key_servers_end_a_wait_and_the_same_ones_do_not() {
+fn only_changed_key_servers_reset_backoff() {
     let mut world = World::new(2);
     world.servers[0].up = false;
     reconfigure(&mut world, vec![settings(7, 1)]);
@@ -302,13 +302,13 @@ fn new_key_servers_end_a_wait_and_the_same_ones_do_not() {
 }
 
 #[test]
-fn in_a_group_that_is_made_anew_old_keys_end_with_the_registration_and_rules_stay() {
+fn recreated_group_replaces_keys_and_keeps_rules() {
     let mut world = World::registered(1);
     let rules = world.member.traffic_plan();
     let now = world.now;
     world.groups[0].teks.clear();
     world.groups[0].add_tek(0x2000, now, seconds(3600));
-    world.member.memberships_mut()[0].begin_anew(now);
+    world.member.memberships_mut()[0].handle_group_recreated(now);
     assert_eq!(
         world.spis(),
         [0x1700],
@@ -320,11 +320,12 @@ fn in_a_group_that_is_made_anew_old_keys_end_with_the_registration_and_rules_sta
 }
 
 #[test]
-fn keys_of_a_group_that_is_gone_end_soon_when_the_new_one_does_not_admit_us() {
+fn old_keys_expire_soon_if_recreated_group_rejects_member() {
     let mut world = World::registered(1);
-    world.servers[0].refusal = Some(gikev2::responder::Refusal::AuthorizationFailed);
+    world.servers[0].rejection =
+        Some(gikev2::responder::RegistrationRejection::AuthorizationFailed);
     let now = world.now;
-    world.member.memberships_mut()[0].begin_anew(now);
+    world.member.memberships_mut()[0].handle_group_recreated(now);
     world.run_for(seconds(31));
     assert!(world.spis().is_empty());
     let plan = world.member.traffic_plan();

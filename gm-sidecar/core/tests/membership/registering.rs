@@ -8,7 +8,7 @@ use std::time::Duration;
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::initiator::NatTraversal;
-use gikev2::responder::Refusal;
+use gikev2::responder::RegistrationRejection;
 use gm_core::esp::{SenderId, Spi};
 use gm_core::member::traffic_plan::Treatment;
 use gm_core::member::{GroupMember, GroupSettings, MemberEventKind, RegistrationReason};
@@ -20,7 +20,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 #[test]
-fn a_member_is_closed_until_a_key_server_admits_it() {
+fn fails_closed_until_registered() {
     let mut world = World::new(1);
     assert!(world.member.traffic_plan().closed);
     assert!(world.spis().is_empty());
@@ -63,7 +63,7 @@ fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
 #[test]
 fn a_member_that_starts_open_closes_at_its_deadline_if_it_has_no_keys() {
     let mut world = World::new(1);
-    world.punctual = true;
+    world.exact_timers = true;
     world.member = world.member.open_until(Some(world.now + seconds(5)));
     world.set_servers_up(false);
     world.run_for(Duration::from_millis(4_900));
@@ -74,14 +74,14 @@ fn a_member_that_starts_open_closes_at_its_deadline_if_it_has_no_keys() {
 
 // GET VPN row 30
 #[test]
-fn key_servers_are_asked_in_order_and_the_first_that_answers_is_used() {
+fn fails_over_to_first_responding_key_server() {
     let mut world = World::new(3);
     world.servers[0].up = false;
     world.servers[1].up = false;
     world.run_until_registered();
-    let asked: Vec<_> = world.attempts.iter().map(|(_, server)| *server).collect();
+    let tried: Vec<_> = world.attempts.iter().map(|(_, server)| *server).collect();
     assert_eq!(
-        asked,
+        tried,
         [server_address(0), server_address(1), server_address(2)]
     );
     assert_eq!(world.status().key_server, Some(server_address(2)));
@@ -93,7 +93,7 @@ fn key_servers_are_asked_in_order_and_the_first_that_answers_is_used() {
 }
 
 #[test]
-fn rounds_in_vain_are_further_and_further_apart() {
+fn failed_rounds_back_off() {
     let mut world = World::new(1);
     world.set_servers_up(false);
     world.run_for(seconds(900));
@@ -113,11 +113,11 @@ fn rounds_in_vain_are_further_and_further_apart() {
 
 // GET VPN row 21
 #[test]
-fn a_wrong_pre_shared_key_is_reported_in_words() {
+fn wrong_psk_is_reported_with_cause() {
     let mut wrong = settings(7, 1);
     wrong.credentials =
         Credentials::PreSharedKey(Secret::from_slice(b"some other key, long enough...."));
-    let mut world = World::with(vec![wrong], 1);
+    let mut world = World::with_settings(vec![wrong], 1);
     world.run_for(seconds(5));
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("identity"))));
@@ -126,27 +126,27 @@ fn a_wrong_pre_shared_key_is_reported_in_words() {
 }
 
 #[test]
-fn who_is_not_authorised_does_not_try_the_other_key_servers_and_waits() {
+fn unauthorized_member_backs_off_without_failover() {
     let mut world = World::new(2);
-    world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
+    world.servers[0].rejection = Some(RegistrationRejection::AuthorizationFailed);
     world.run_for(seconds(25));
     assert_eq!(world.attempts.len(), 1, "{:?}", world.attempts);
-    assert_eq!(world.servers[1].heard, 0);
-    world.servers[0].refusal = None;
+    assert_eq!(world.servers[1].received, 0);
+    world.servers[0].rejection = None;
     world.run_until_registered();
 }
 
 #[test]
-fn a_key_server_that_cannot_register_now_is_passed_over() {
+fn fails_over_when_key_server_is_not_ready() {
     let mut world = World::new(2);
-    world.servers[0].refusal = Some(Refusal::RegistrationFailed);
+    world.servers[0].rejection = Some(RegistrationRejection::RegistrationFailed);
     world.run_until_registered();
     assert_eq!(world.status().key_server, Some(server_address(1)));
 }
 
 // GET VPN rows 156, 159
 #[test]
-fn a_failed_registration_takes_nothing_away_from_a_registered_member() {
+fn failed_reregistration_keeps_keys_and_policy() {
     let mut world = World::registered(1);
     let plan = world.member.traffic_plan();
     assert!(!plan.closed && !plan.exposed);
@@ -167,7 +167,7 @@ fn a_failed_registration_takes_nothing_away_from_a_registered_member() {
 
 // GET VPN row 160
 #[test]
-fn a_fresh_registration_forgets_everything_and_closes_first() {
+fn fresh_registration_clears_state_and_fails_closed() {
     let mut world = World::registered(1);
     world.set_servers_up(false);
     world.member.memberships_mut()[0].register_again(world.now, true);
@@ -184,7 +184,7 @@ fn a_fresh_registration_forgets_everything_and_closes_first() {
 }
 
 #[test]
-fn every_registration_brings_a_new_sender_id() {
+fn every_registration_grants_new_sender_id() {
     let mut world = World::registered(1);
     assert_eq!(world.status().sender_id, Some(0));
     world.member.memberships_mut()[0].handle_sender_id_exhausted(world.now, &[Spi(0x1700)]);
@@ -200,19 +200,19 @@ fn every_registration_brings_a_new_sender_id() {
 }
 
 #[test]
-fn packets_of_unknown_sas_cause_rare_registrations() {
+fn unknown_spi_registrations_are_rate_limited() {
     let mut world = World::registered(1);
-    let (here, there) = (
+    let (local, peer) = (
         "10.1.0.2".parse().expect("address"),
         "10.1.0.9".parse().expect("address"),
     );
-    let forge = |world: &mut World, times: u32, apart: Duration| {
+    let forge = |world: &mut World, times: u32, interval: Duration| {
         for _ in 0..times {
             let now = world.now;
             world
                 .member
-                .handle_unknown_spi(now, Spi(0xbad), there, here, &mut world.entropy);
-            world.run_for(apart);
+                .handle_unknown_spi(now, Spi(0xbad), peer, local, &mut world.entropy);
+            world.run_for(interval);
         }
     };
     // Unknown SPIs are ignored right after a registration, when the keys are up to date.
@@ -231,10 +231,10 @@ fn packets_of_unknown_sas_cause_rare_registrations() {
     let now = world.now;
     world
         .member
-        .handle_unknown_spi(now, Spi(0xbad), outside, here, &mut world.entropy);
+        .handle_unknown_spi(now, Spi(0xbad), outside, local, &mut world.entropy);
     world
         .member
-        .handle_unknown_spi(now, Spi(0x1700), there, here, &mut world.entropy);
+        .handle_unknown_spi(now, Spi(0x1700), peer, local, &mut world.entropy);
     world.run_for(seconds(10));
     assert_eq!(world.status().registrations, registrations);
     assert!(world.has_event(|event| matches!(
@@ -247,20 +247,20 @@ fn packets_of_unknown_sas_cause_rare_registrations() {
 }
 
 #[test]
-fn leaving_tells_the_key_server() {
+fn leaving_notifies_key_server() {
     let mut world = World::registered(1);
     let now = world.now;
-    let asked = world.member.memberships_mut()[0].leave(now, &mut world.entropy);
-    assert!(asked, "the IKE SA is still up");
+    let sent = world.member.memberships_mut()[0].leave(now, &mut world.entropy);
+    assert!(sent, "the IKE SA is still up");
     world.run_for(seconds(1));
     assert_eq!(world.left.len(), 1);
     assert!(world.has_event(|event| *event == MemberEventKind::Left));
 }
 
 #[test]
-fn behind_a_translator_the_way_to_every_key_server_is_kept_open() {
+fn sends_nat_keepalives_to_every_key_server() {
     let mut world = World::new(2);
-    world.translated = Some("203.0.113.1:1".parse().expect("address"));
+    world.nat_address = Some("203.0.113.1:1".parse().expect("address"));
     world.run_until_registered();
     let registered = world.now;
     world.run_for(seconds(65));
@@ -276,34 +276,34 @@ fn behind_a_translator_the_way_to_every_key_server_is_kept_open() {
 }
 
 #[test]
-fn the_way_to_a_key_server_named_at_port_4500_is_kept_open() {
-    let named = SocketAddr::new(server_address(0).ip(), 4500);
+fn sends_keepalives_to_key_server_configured_on_port_4500() {
+    let key_server = SocketAddr::new(server_address(0).ip(), 4500);
     let own = GroupSettings {
-        key_servers: vec![named],
+        key_servers: vec![key_server],
         ..settings(7, 1)
     };
-    let mut world = World::with(vec![own], 1);
+    let mut world = World::with_settings(vec![own], 1);
     world.run_until_registered();
-    assert_eq!(world.status().key_server, Some(named));
+    assert_eq!(world.status().key_server, Some(key_server));
     world.run_for(seconds(25));
-    let kept_open: Vec<SocketAddr> = world.keep_alives.iter().map(|(_, to)| *to).collect();
-    assert_eq!(kept_open, [named]);
+    let recipients: Vec<SocketAddr> = world.keep_alives.iter().map(|(_, to)| *to).collect();
+    assert_eq!(recipients, [key_server]);
 }
 
 #[test]
-fn port_4500_is_used_without_a_translator_and_avoided_with_one_where_the_member_is_told_to() {
-    for (told, translated, keep_alives) in [
+fn nat_traversal_setting_overrides_nat_detection() {
+    for (mode, nat_address, keep_alives) in [
         (NatTraversal::Required, None, 1),
         (NatTraversal::Disabled, Some("203.0.113.1:1"), 0),
     ] {
         let own = GroupSettings {
-            nat_traversal: told,
+            nat_traversal: mode,
             ..settings(7, 1)
         };
-        let mut world = World::with(vec![own], 1);
-        world.translated = translated.map(|text| text.parse().expect("address"));
+        let mut world = World::with_settings(vec![own], 1);
+        world.nat_address = nat_address.map(|text| text.parse().expect("address"));
         world.run_until_registered();
         world.run_for(seconds(25));
-        assert_eq!(world.keep_alives.len(), keep_alives, "{told:?}");
+        assert_eq!(world.keep_alives.len(), keep_alives, "{mode:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gikev2::wire::{Delete, ProtocolId, Spi};
 use gm_core::member::{MemberEventKind, RegistrationReason};
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::World;
 
 fn seconds(count: u64) -> Duration {
@@ -17,13 +17,13 @@ fn world_with_rekey() -> (World, Vec<Vec<u8>>) {
     let mut world = World::registered(1);
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     (world, datagrams)
 }
 
-fn refused(world: &World, label: &str) -> u64 {
-    let refused = world.status().rekeys_refused;
-    refused.get(label).copied().unwrap_or(0)
+fn rejected_count(world: &World, label: &str) -> u64 {
+    let rejected = world.status().rekeys_refused;
+    rejected.get(label).copied().unwrap_or(0)
 }
 
 // GET VPN row 38
@@ -33,9 +33,9 @@ fn a_rekey_signed_by_another_key_is_dropped_and_counted() {
     world.groups[0].sign_with_another_key();
     let activation = world.now + seconds(5);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
-    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    assert_eq!(refused(&world, "signature"), 1);
+    assert_eq!(rejected_count(&world, "signature"), 1);
     assert_eq!(world.spis(), [0x1700]);
     assert!(world.acknowledgements.is_empty());
     assert_eq!(world.status().rekeys_accepted, 0);
@@ -43,20 +43,20 @@ fn a_rekey_signed_by_another_key_is_dropped_and_counted() {
 
 // GET VPN row 81
 #[test]
-fn a_rekey_with_any_bit_flipped_is_refused_and_the_keys_stay() {
+fn rejects_rekey_with_flipped_bit() {
     let (mut world, datagrams) = world_with_rekey();
     let [datagram] = datagrams.as_slice() else {
         panic!("one datagram");
     };
     // Skip the first 16 bytes, which hold the SPI that identifies the group.
     for at in 16..datagram.len() {
-        let mut spoilt = datagram.clone();
-        spoilt[at] ^= 1 << (at % 8);
-        world.deliver_rekey(&[spoilt]);
+        let mut corrupted = datagram.clone();
+        corrupted[at] ^= 1 << (at % 8);
+        world.deliver_rekey(&[corrupted]);
         assert_eq!(world.spis(), [0x1700], "byte {at}");
     }
     assert_eq!(world.status().rekeys_accepted, 0);
-    assert!(refused(&world, "integrity") > 100);
+    assert!(rejected_count(&world, "integrity") > 100);
     world.deliver_rekey(&datagrams);
     assert_eq!(
         world.spis(),
@@ -66,18 +66,18 @@ fn a_rekey_with_any_bit_flipped_is_refused_and_the_keys_stay() {
 }
 
 #[test]
-fn an_authentic_rekey_that_cannot_be_read_leads_to_a_registration() {
+fn authentic_but_unparsable_rekey_triggers_registration() {
     let mut world = World::registered(1);
-    let extra = Extra {
+    let extra = RekeyOptions {
         deletes: vec![Delete::Data {
             protocol: ProtocolId(9),
             spis: vec![Spi(0x1700)],
         }],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
     let datagrams = world.groups[0].rekey(world.now, &[], &extra);
     world.deliver_rekey(&datagrams);
-    assert_eq!(refused(&world, "unreadable"), 1);
+    assert_eq!(rejected_count(&world, "unreadable"), 1);
     assert!(world.has_event(|event| matches!(
         event,
         MemberEventKind::RegistrationDue {
@@ -95,12 +95,12 @@ fn an_authentic_rekey_that_cannot_be_read_leads_to_a_registration() {
 
 // GET VPN row 95
 #[test]
-fn a_captured_rekey_sent_again_later_is_refused_with_both_numbers() {
+fn rejects_replayed_rekey_and_reports_message_ids() {
     let (mut world, first) = world_with_rekey();
     world.deliver_rekey(&first);
     let activation = world.now + seconds(10);
     world.groups[0].add_tek(0x3000, activation, seconds(3600));
-    let second = world.groups[0].rekey(world.now, &[0x3000], &Extra::default());
+    let second = world.groups[0].rekey(world.now, &[0x3000], &RekeyOptions::default());
     world.deliver_rekey(&second);
     world.events.clear();
     world.deliver_rekey(&first);
@@ -108,7 +108,7 @@ fn a_captured_rekey_sent_again_later_is_refused_with_both_numbers() {
         .events
         .iter()
         .filter_map(|event| match event {
-            MemberEventKind::RekeyRefused { label, cause } => Some((*label, cause.as_str())),
+            MemberEventKind::RekeyRejected { label, cause } => Some((*label, cause.as_str())),
             _ => None,
         })
         .collect();
@@ -119,6 +119,6 @@ fn a_captured_rekey_sent_again_later_is_refused_with_both_numbers() {
             "replayed rekey: Message ID is 0, expected at least 2"
         )]
     );
-    assert_eq!(refused(&world, "replayed"), 1);
+    assert_eq!(rejected_count(&world, "replayed"), 1);
     assert_eq!(world.spis(), [0x1700, 0x2000, 0x3000]);
 }

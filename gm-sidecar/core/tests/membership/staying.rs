@@ -9,7 +9,7 @@ use gikev2::wire::{KeyWrapId, ProtocolId, TransformType};
 use gm_core::esp::SenderId;
 use gm_core::member::{MemberEventKind, RegistrationReason};
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::{World, member_address, server_address, settings};
 
 /// Exchange types of RFC 9838 and RFC 7296.
@@ -21,12 +21,12 @@ fn seconds(count: u64) -> Duration {
 }
 
 #[test]
-fn the_sender_id_stays_in_force_over_rekeys() {
+fn sender_id_is_kept_across_rekeys() {
     let mut world = World::registered(1);
     for spi in [0x2000, 0x3000] {
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(spi, activation, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[spi], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[spi], &RekeyOptions::default());
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(5));
         let plane = world.member.data_plane();
@@ -37,17 +37,17 @@ fn the_sender_id_stays_in_force_over_rekeys() {
 }
 
 #[test]
-fn a_sender_without_a_sender_id_leaves_a_new_sa_alone_and_registers_again() {
+fn sender_without_sender_id_skips_new_sa_and_reregisters() {
     let rekeyed = |direction| {
         let mut settings = settings(7, 1);
         settings.direction = direction;
-        let mut world = World::with(vec![settings], 1);
+        let mut world = World::with_settings(vec![settings], 1);
         world.groups[0].grants_sender_ids = false;
         world.run_until_registered();
         assert_eq!(world.status().sender_id, None);
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
         world.groups[0].grants_sender_ids = true;
         world.deliver_rekey(&datagrams);
         world
@@ -80,12 +80,12 @@ fn a_sender_without_a_sender_id_leaves_a_new_sa_alone_and_registers_again() {
 }
 
 #[test]
-fn the_marker_of_port_4500_is_outside_of_what_is_signed() {
+fn rekey_signature_excludes_non_esp_marker() {
     for port in [848, 4500] {
         let mut world = World::registered(1);
         let activation = world.now + seconds(5);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
         let (mut local, mut remote) = (member_address(), server_address(0));
         local.set_port(port);
         remote.set_port(port);
@@ -104,9 +104,9 @@ fn the_marker_of_port_4500_is_outside_of_what_is_signed() {
 
 #[test]
 fn without_a_rekey_sa_the_member_registers_again_when_the_ike_sa_is_gone() {
-    for (rekeys, registrations) in [(true, 1), (false, 2)] {
+    for (has_rekey_sa, registrations) in [(true, 1), (false, 2)] {
         let mut world = World::new(1);
-        world.groups[0].rekeys = rekeys;
+        world.groups[0].has_rekey_sa = has_rekey_sa;
         world.run_until_registered();
         world.run_for(seconds(15));
         assert_eq!(world.status().registrations, registrations);
@@ -119,14 +119,14 @@ fn without_a_rekey_sa_the_member_registers_again_when_the_ike_sa_is_gone() {
                 }
             )
         });
-        assert_eq!(due, !rekeys);
+        assert_eq!(due, !has_rekey_sa);
     }
 }
 
 #[test]
 fn without_a_rekey_sa_the_member_notices_that_its_key_server_is_gone() {
     let mut world = World::new(1);
-    world.groups[0].rekeys = false;
+    world.groups[0].has_rekey_sa = false;
     world.run_until_registered();
     world.set_servers_up(false);
     world.run_for(seconds(30));
@@ -141,16 +141,16 @@ fn without_a_rekey_sa_the_member_notices_that_its_key_server_is_gone() {
 }
 
 #[test]
-fn a_key_server_without_a_rekey_sa_is_taken_only_if_it_missed_no_change_of_the_group() {
+fn registration_without_rekey_sa_is_accepted_only_if_up_to_date() {
     for missed in [false, true] {
         let mut world = World::registered(2);
         let end = world.now + seconds(3600);
         world.groups[0].add_tek(0x2000, end, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[0x2000], &RekeyOptions::default());
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(20));
         // Simulate a key server that lost its quorum either before or after the rekey.
-        world.groups[0].rekeys = false;
+        world.groups[0].has_rekey_sa = false;
         if missed {
             world.groups[0].teks.truncate(1);
         }
@@ -165,18 +165,18 @@ fn a_key_server_without_a_rekey_sa_is_taken_only_if_it_missed_no_change_of_the_g
 }
 
 #[test]
-fn a_rekey_that_overtakes_the_answer_to_a_registration_stays_in_force() {
+fn stale_registration_response_does_not_undo_rekey() {
     for new_rekey_sa in [false, true] {
         let mut world = World::registered(1);
         let now = world.now;
         world.member.memberships_mut()[0].register_again(now, false);
         world.run_for(Duration::from_millis(7));
-        assert_eq!(world.used.len(), 2, "the response is in flight");
+        assert_eq!(world.reported_spis.len(), 2, "the response is in flight");
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
-        let extra = Extra {
+        let extra = RekeyOptions {
             new_rekey_sa,
-            ..Extra::default()
+            ..RekeyOptions::default()
         };
         let datagrams = world.groups[0].rekey(world.now, &[0x2000], &extra);
         world.deliver_rekey(&datagrams);
@@ -190,14 +190,14 @@ fn a_rekey_that_overtakes_the_answer_to_a_registration_stays_in_force() {
         assert!(world.left.is_empty());
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x3000, activation, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[0x3000], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[0x3000], &RekeyOptions::default());
         world.deliver_rekey(&datagrams);
         assert_eq!(world.status().rekeys_accepted, 2);
     }
 }
 
 #[test]
-fn key_servers_that_were_restored_from_a_backup_are_followed() {
+fn accepts_state_of_key_servers_restored_from_backup() {
     // Test with both the existing IKE SA and a new IKE SA.
     for (new_rekey_sa, idle) in [(false, 1), (true, 20)] {
         let mut world = World::registered(1);
@@ -205,9 +205,9 @@ fn key_servers_that_were_restored_from_a_backup_are_followed() {
         for spi in [0x2000, 0x3000] {
             let activation = world.now + seconds(1);
             world.groups[0].add_tek(spi, activation, seconds(3600));
-            let extra = Extra {
+            let extra = RekeyOptions {
                 new_rekey_sa,
-                ..Extra::default()
+                ..RekeyOptions::default()
             };
             let datagrams = world.groups[0].rekey(world.now, &[spi], &extra);
             world.deliver_rekey(&datagrams);
@@ -223,7 +223,7 @@ fn key_servers_that_were_restored_from_a_backup_are_followed() {
 
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x4000, activation, seconds(3600));
-        let datagrams = world.groups[0].rekey(world.now, &[0x4000], &Extra::default());
+        let datagrams = world.groups[0].rekey(world.now, &[0x4000], &RekeyOptions::default());
         world.deliver_rekey(&datagrams);
         assert_eq!(world.status().rekeys_accepted, 3);
         assert!(world.spis().contains(&0x4000), "{:x?}", world.spis());
@@ -231,14 +231,14 @@ fn key_servers_that_were_restored_from_a_backup_are_followed() {
 }
 
 #[test]
-fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys() {
-    let look = |world: &mut World, found: SocketAddr| {
+fn address_change_triggers_registration_and_keeps_keys() {
+    let observe = |world: &mut World, address: SocketAddr| {
         let now = world.now;
         let membership = &mut world.member.memberships_mut()[0];
-        membership.handle_own_address(now, found.ip(), &mut world.entropy);
+        membership.handle_local_address(now, address.ip(), &mut world.entropy);
     };
     let requested = |world: &World| {
-        let of_address = |event: &&MemberEventKind| {
+        let is_address_change = |event: &&MemberEventKind| {
             matches!(
                 event,
                 MemberEventKind::RegistrationDue {
@@ -247,24 +247,24 @@ fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys(
                 }
             )
         };
-        world.events.iter().filter(of_address).count()
+        world.events.iter().filter(is_address_change).count()
     };
     let (old, new) = (member_address(), SocketAddr::from(([10, 2, 0, 2], 848)));
     let mut world = World::new(1);
     for _ in 0..3 {
-        look(&mut world, new);
+        observe(&mut world, new);
     }
     world.run_until_registered();
     // A flapping address does not trigger a registration.
-    for found in [old, new, old, new] {
-        look(&mut world, found);
+    for address in [old, new, old, new] {
+        observe(&mut world, address);
     }
     world.run_for(seconds(5));
     assert_eq!((requested(&world), world.attempts.len()), (0, 1));
 
     world.own_address = new;
     for _ in 0..3 {
-        look(&mut world, new);
+        observe(&mut world, new);
     }
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(5));
@@ -275,7 +275,7 @@ fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys(
         "the registration uses a new IKE SA"
     );
     for _ in 0..3 {
-        look(&mut world, new);
+        observe(&mut world, new);
     }
     world.run_for(seconds(5));
     assert_eq!((requested(&world), world.attempts.len()), (1, 2));
@@ -283,7 +283,7 @@ fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys(
 }
 
 #[test]
-fn the_member_leaves_it_to_the_key_server_to_close_the_registration_sa() {
+fn member_does_not_close_registration_sa() {
     let mut world = World::registered(1);
     world.run_for(seconds(60));
     assert!(world.requests.contains(&GSA_AUTH));
@@ -291,12 +291,12 @@ fn the_member_leaves_it_to_the_key_server_to_close_the_registration_sa() {
 }
 
 #[test]
-fn the_capabilities_name_the_key_wrap_algorithm_and_no_spi() {
+fn capabilities_include_key_wrap_and_no_spi() {
     let world = World::registered(1);
     let rekey = |proposal: &&gikev2::wire::Proposal| proposal.protocol == ProtocolId::GIKE_UPDATE;
     let proposal = world.capabilities.iter().find(rekey).expect("GIKE_UPDATE");
     let wraps: Vec<u16> = proposal
-        .of_type(TransformType::KEY_WRAP)
+        .transforms_of_type(TransformType::KEY_WRAP)
         .map(|transform| transform.id)
         .collect();
     assert_eq!(wraps, [KeyWrapId::KW_5649_256.0]);

@@ -7,12 +7,12 @@ use gikev2::responder::InbandRekey;
 use gikev2::wire::{Delete, EncryptionId, ProtocolId, SequenceNumbersId, Spi, Transform};
 use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
-use gm_core::esp::Numbers;
+use gm_core::esp::SequenceNumbering;
 use gm_core::member::traffic_plan::{Origin, Treatment};
 use gm_core::spd::Action;
 
-use super::group::Extra;
-use super::policy::{BOTH, treatments};
+use super::group::RekeyOptions;
+use super::policy::{PROTECT_BOTH, treatments};
 use super::world::World;
 
 fn seconds(count: u64) -> Duration {
@@ -21,9 +21,9 @@ fn seconds(count: u64) -> Duration {
 
 /// Returns a member registered with a third-party key server that protects 10.1.0.0/16
 /// and 10.2.0.0/16.
-fn registered() -> World {
+fn registered_world() -> World {
     let mut world = World::new(1);
-    world.groups[0].foreign = true;
+    world.groups[0].third_party = true;
     world.groups[0].teks[0].network = Some([10, 1, 0, 0]);
     add_key_for(&mut world, 0x1800, [10, 2, 0, 0]);
     world.run_until_registered();
@@ -38,7 +38,7 @@ fn add_key_for(world: &mut World, spi: u32, network: [u8; 4]) {
 }
 
 /// Returns each key's SPI and the source network of the rule that uses its association.
-fn protected_by_keys(world: &World) -> Vec<(u32, String)> {
+fn networks_by_spi(world: &World) -> Vec<(u32, String)> {
     let plane = world.member.data_plane();
     let flows = |association| {
         let mut rules = plane.groups[0].rules.iter();
@@ -55,76 +55,80 @@ fn protected_by_keys(world: &World) -> Vec<(u32, String)> {
 }
 
 #[test]
-fn what_a_rekey_protects_anew_goes_in_clear_no_more_also_without_an_access_list() {
-    let mut world = registered();
-    assert_eq!(treatments(&world), [(Origin::Group(7), BOTH); 2]);
+fn rekey_adds_protected_flow_without_access_list() {
+    let mut world = registered_world();
+    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 2]);
     add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
     let now = world.now;
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(2));
-    assert_eq!(treatments(&world), [(Origin::Group(7), BOTH); 3]);
+    assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 3]);
     let all = [
         (0x1700, "10.1.0.0/16"),
         (0x1800, "10.2.0.0/16"),
         (0x2000, "10.3.0.0/16"),
     ];
     assert_eq!(
-        protected_by_keys(&world),
+        networks_by_spi(&world),
         all.map(|(spi, flows)| (spi, flows.to_owned()))
     );
 }
 
 #[test]
-fn a_key_protects_what_its_selectors_name_wherever_it_stands_in_a_message() {
-    let mut world = registered();
+fn keys_are_matched_by_selectors_not_by_message_order() {
+    let mut world = registered_world();
     add_key_for(&mut world, 0x2800, [10, 2, 0, 0]);
     let now = world.now;
-    let datagrams = world.groups[0].rekey(now, &[0x2800], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2800], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     let mut all = vec![
         (0x1700, "10.1.0.0/16".to_owned()),
         (0x1800, "10.2.0.0/16".to_owned()),
         (0x2800, "10.2.0.0/16".to_owned()),
     ];
-    assert_eq!(protected_by_keys(&world), all);
+    assert_eq!(networks_by_spi(&world), all);
     // The order of the keys in a registration does not matter either.
     world.groups[0].teks.reverse();
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_until_registered();
     assert_eq!(world.status().registrations, 2);
     all.retain(|(spi, _)| world.spis().contains(spi));
-    assert_eq!(protected_by_keys(&world), all);
+    assert_eq!(networks_by_spi(&world), all);
 }
 
 #[test]
-fn nothing_leaves_unencrypted_because_the_first_key_of_a_flow_is_not_in_use_yet() {
-    let mut world = registered();
+fn new_flow_is_blocked_until_its_first_key_activates() {
+    let mut world = registered_world();
     world.groups[0].activation_delay = Some(10);
     add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
     let now = world.now;
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     let group = Origin::Group(7);
     // Inbound plaintext is accepted for a while, because other members may not have received the
     // rekey yet.
-    let held_back = Treatment::Protect {
+    let outbound_only = Treatment::Protect {
         outbound: true,
         inbound: false,
     };
-    let changing = [(group, BOTH), (group, BOTH), (group, held_back)];
+    let changing = [
+        (group, PROTECT_BOTH),
+        (group, PROTECT_BOTH),
+        (group, outbound_only),
+    ];
     assert_eq!(treatments(&world), changing);
     world.run_for(seconds(9));
     assert_eq!(treatments(&world), changing);
     world.run_for(seconds(3));
-    assert_eq!(treatments(&world), [(group, BOTH); 3]);
+    assert_eq!(treatments(&world), [(group, PROTECT_BOTH); 3]);
 }
 
 #[test]
-fn esp_is_an_ip_protocol_of_its_own_unless_a_private_attribute_says_udp() {
-    for (foreign, expected) in [(true, Encapsulation::Raw), (false, Encapsulation::Udp)] {
+fn defaults_to_raw_esp_without_private_attribute() {
+    for (third_party, expected) in [(true, Encapsulation::Raw), (false, Encapsulation::Udp)] {
         let mut world = World::new(1);
-        world.groups[0].foreign = foreign;
+        world.groups[0].third_party = third_party;
         world.run_until_registered();
         let plane = world.member.data_plane();
         assert_eq!(plane.associations[0].encapsulation, expected);
@@ -132,9 +136,9 @@ fn esp_is_an_ip_protocol_of_its_own_unless_a_private_attribute_says_udp() {
 }
 
 #[test]
-fn sas_with_equal_selectors_live_beside_each_other_until_they_are_deleted() {
+fn sas_with_equal_selectors_coexist_until_deleted() {
     let mut world = World::new(1);
-    world.groups[0].foreign = true;
+    world.groups[0].third_party = true;
     let now = world.now;
     world.groups[0].add_tek(0x1800, now, seconds(3600));
     world.run_until_registered();
@@ -143,16 +147,16 @@ fn sas_with_equal_selectors_live_beside_each_other_until_they_are_deleted() {
     // A rekey without a Delete payload does not remove the existing SAs either.
     let now = world.now;
     world.groups[0].add_tek(0x2000, now, seconds(3600));
-    let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+    let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(5));
     assert_eq!(world.spis(), [0x1700, 0x1800, 0x2000]);
-    let deletion = Extra {
+    let deletion = RekeyOptions {
         deletes: vec![Delete::Data {
             protocol: ProtocolId::ESP,
             spis: vec![Spi(0x1700)],
         }],
-        ..Extra::default()
+        ..RekeyOptions::default()
     };
     let datagrams = world.groups[0].rekey(world.now, &[], &deletion);
     world.deliver_rekey(&datagrams);
@@ -161,35 +165,35 @@ fn sas_with_equal_selectors_live_beside_each_other_until_they_are_deleted() {
 }
 
 #[test]
-fn what_a_policy_protects_that_cannot_be_used_does_not_leave_unencrypted() {
+fn blocks_traffic_of_unsupported_policy() {
     for by_rekey in [true, false] {
-        let mut world = registered();
+        let mut world = registered_world();
         add_key_for(&mut world, 0x2000, [10, 3, 0, 0]);
         let now = world.now;
         world.groups[0].teks[2].encryption =
             Transform::encryption(EncryptionId::AES_CBC, Some(256));
         if by_rekey {
-            let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
+            let datagrams = world.groups[0].rekey(now, &[0x2000], &RekeyOptions::default());
             world.deliver_rekey(&datagrams);
         } else {
             world.member.memberships_mut()[0].register_again(now, false);
         }
         world.run_for(seconds(2));
-        assert_eq!(treatments(&world), [(Origin::Group(7), BOTH); 3]);
+        assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 3]);
         assert_eq!(world.spis(), [0x1700, 0x1800]);
         // A supported policy replaces the rejected policy and unblocks the flow.
         world.groups[0].teks.pop();
         world.member.memberships_mut()[0].register_again(world.now, false);
         world.run_until_registered();
         world.run_for(seconds(2));
-        assert_eq!(treatments(&world), [(Origin::Group(7), BOTH); 2]);
+        assert_eq!(treatments(&world), [(Origin::Group(7), PROTECT_BOTH); 2]);
     }
 }
 
 #[test]
-fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
+fn replay_window_applies_only_to_single_sender_sa() {
     let mut world = World::new(1);
-    world.groups[0].foreign = true;
+    world.groups[0].third_party = true;
     let now = world.now;
     world.groups[0].add_tek(0x1800, now, seconds(3600));
     world.groups[0].teks[1].numbers = SequenceNumbersId::SEQUENTIAL_32;
@@ -197,14 +201,14 @@ fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
     let plane = world.member.data_plane();
     let sas = plane.associations.iter();
     let counted: Vec<_> = sas
-        .map(|sa| (sa.spi.0, sa.key.numbers(), sa.anti_replay))
+        .map(|sa| (sa.spi.0, sa.key.numbering(), sa.anti_replay))
         .collect();
     // The multi-sender SA has no replay window, because its senders may use IVs in any order.
     assert_eq!(
         counted,
         [
-            (0x1700, Numbers::PerSender, AntiReplay::NONE),
-            (0x1800, Numbers::Sequential, AntiReplay::COUNTER)
+            (0x1700, SequenceNumbering::PerSender, AntiReplay::NONE),
+            (0x1800, SequenceNumbering::Sequential, AntiReplay::COUNTER)
         ]
     );
     // A new Sender-ID would not reset sequential sequence numbers, so the member must not
@@ -216,17 +220,17 @@ fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
 }
 
 #[test]
-fn delays_that_a_message_does_not_state_are_none() {
+fn omitted_activation_delay_is_zero() {
     let mut world = World::new(1);
     let group = &mut world.groups[0];
-    group.foreign = true;
+    group.third_party = true;
     group.activation_delay = Some(30);
     world.run_until_registered();
     let now = world.now;
     let group = &mut world.groups[0];
     group.activation_delay = None;
     group.add_tek(0x2000, now, seconds(3600));
-    let datagrams = group.rekey(now, &[0x2000], &Extra::default());
+    let datagrams = group.rekey(now, &[0x2000], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     let plane = world.member.data_plane();
     let new = plane.associations.iter().find(|sa| sa.spi.0 == 0x2000);
@@ -237,12 +241,12 @@ fn delays_that_a_message_does_not_state_are_none() {
 fn keys_without_a_lifetime_are_used_until_the_key_server_deletes_them() {
     let mut world = World::new(1);
     let group = &mut world.groups[0];
-    (group.foreign, group.rekeys) = (true, false);
+    (group.third_party, group.has_rekey_sa) = (true, false);
     world.run_until_registered();
     let plane = world.member.data_plane();
     let a_month = seconds(30 * 24 * 3600);
     assert!(plane.associations[0].stop_sending_at > world.now + a_month);
-    world.rekey_inband(&InbandRekey::Deletes(vec![Delete::all_data()]));
+    world.rekey_inband(&InbandRekey::Deletes(vec![Delete::all_data_sas()]));
     world.run_for(seconds(3));
     assert!(world.spis().is_empty());
 }

@@ -4,15 +4,15 @@
 use std::time::{Duration, Instant};
 
 use gm_core::esp::Spi;
-use gm_core::member::{MemberEventKind, RegistrationReason, Sealed};
+use gm_core::member::{MemberEventKind, RegistrationReason, SealedTotals};
 
-use super::group::Extra;
+use super::group::RekeyOptions;
 use super::world::World;
 
 /// SPI of the active TEK.
-const USED: u32 = 0x1700;
+const ACTIVE_SPI: u32 = 0x1700;
 /// SPI of the staged successor TEK.
-const STAGED: u32 = 0x2000;
+const STAGED_SPI: u32 = 0x2000;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -20,35 +20,38 @@ fn seconds(count: u64) -> Duration {
 
 /// Returns a member whose active TEK is limited to `kilobytes` and whose next TEK was staged 20 s
 /// ago.
-fn staged(kilobytes: Option<u64>) -> World {
+fn world_with_staged_tek(kilobytes: Option<u64>) -> World {
     let mut world = World::new(1);
     world.groups[0].teks[0].kilobytes = kilobytes;
     world.run_until_registered();
     let activation = world.now + seconds(1_800);
-    world.groups[0].add_tek(STAGED, activation, seconds(3_600));
-    let datagrams = world.groups[0].rekey(world.now, &[STAGED], &Extra::default());
+    world.groups[0].add_tek(STAGED_SPI, activation, seconds(3_600));
+    let datagrams = world.groups[0].rekey(world.now, &[STAGED_SPI], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(20));
     world
 }
 
 /// Reports the active TEK's cumulative usage to the member and runs the simulation for one second.
-fn observe(world: &mut World, packets: u64, octets: u64) {
+fn observe(world: &mut World, packets: u64, bytes: u64) {
     let now = world.now;
-    let sealed = [(Spi(USED), Sealed { packets, octets })];
+    let sealed = [(Spi(ACTIVE_SPI), SealedTotals { packets, bytes })];
     world.member.memberships_mut()[0].observe_sealed(now, &sealed);
     world.run_for(seconds(1));
 }
 
-fn nearly_used(world: &World) -> Vec<bool> {
+fn early_switch_flags(world: &World) -> Vec<bool> {
     let ahead = |event: &MemberEventKind| match event {
-        MemberEventKind::VolumeNearlyUsed { ahead, .. } => Some(*ahead),
+        MemberEventKind::VolumeNearlyUsed {
+            switches_early: ahead,
+            ..
+        } => Some(*ahead),
         _ => None,
     };
     world.events.iter().filter_map(ahead).collect()
 }
 
-fn times(world: &World, spi: u32) -> (Instant, Instant, Instant) {
+fn key_schedule(world: &World, spi: u32) -> (Instant, Instant, Instant) {
     let plane = world.member.data_plane();
     let sa = plane.associations.iter().find(|sa| sa.spi.0 == spi);
     let sa = sa.expect("the SA is there");
@@ -57,21 +60,21 @@ fn times(world: &World, spi: u32) -> (Instant, Instant, Instant) {
 
 // GET VPN row 129
 #[test]
-fn a_tek_that_sealed_nearly_enough_is_reported_once_and_left_for_the_staged_one() {
-    let mut world = staged(Some(1_000));
-    let (_, _, deleted) = times(&world, USED);
+fn nearly_exhausted_tek_is_reported_once_and_replaced_by_staged_tek() {
+    let mut world = world_with_staged_tek(Some(1_000));
+    let (_, _, deleted) = key_schedule(&world, ACTIVE_SPI);
     observe(&mut world, 100, 100_000);
     world.run_for(seconds(100));
     observe(&mut world, 700, 700_000);
     assert_eq!(
-        world.used,
+        world.reported_spis,
         [Vec::<u32>::new()],
         "usage is below the soft limit"
     );
     world.run_for(seconds(60));
     let now = world.now;
     observe(&mut world, 930, 930_000);
-    assert_eq!(nearly_used(&world), [true]);
+    assert_eq!(early_switch_flags(&world), [true]);
     assert!(world.has_event(|event| matches!(
         event,
         MemberEventKind::RegistrationStarted {
@@ -79,70 +82,78 @@ fn a_tek_that_sealed_nearly_enough_is_reported_once_and_left_for_the_staged_one(
             ..
         }
     )));
-    assert_eq!(world.used, [vec![], vec![USED]]);
-    let (_, stop, delete) = times(&world, USED);
+    assert_eq!(world.reported_spis, [vec![], vec![ACTIVE_SPI]]);
+    let (_, stop, delete) = key_schedule(&world, ACTIVE_SPI);
     assert_eq!(stop, now, "the member switches to the staged TEK early");
     assert!(
         delete + seconds(1) >= deleted,
         "other members may still use the old TEK"
     );
-    assert_eq!(times(&world, STAGED).0, now);
+    assert_eq!(key_schedule(&world, STAGED_SPI).0, now);
     for more in 1..10 {
         observe(&mut world, 940, 940_000 + more);
     }
-    assert_eq!(world.used.len(), 2, "the TEK is reported only once");
+    assert_eq!(
+        world.reported_spis.len(),
+        2,
+        "the TEK is reported only once"
+    );
     // The key server activates the successor for the whole group. This member keeps its earlier
     // activation time.
     let soon = world.now + seconds(2);
     world.groups[0].teks[1].activation = soon;
-    let datagrams = world.groups[0].rekey(world.now, &[STAGED], &Extra::default());
+    let datagrams = world.groups[0].rekey(world.now, &[STAGED_SPI], &RekeyOptions::default());
     world.deliver_rekey(&datagrams);
-    assert_eq!(times(&world, STAGED).0, now);
+    assert_eq!(key_schedule(&world, STAGED_SPI).0, now);
     assert!(
-        times(&world, USED).2 < soon + seconds(3),
+        key_schedule(&world, ACTIVE_SPI).2 < soon + seconds(3),
         "the deactivation delay"
     );
 }
 
 #[test]
-fn without_a_staged_tek_the_key_server_is_told_and_the_limit_stays() {
+fn without_staged_tek_exhaustion_is_reported_and_limit_applies() {
     let mut world = World::new(1);
     world.groups[0].teks[0].kilobytes = Some(1_000);
     world.run_until_registered();
     observe(&mut world, 930, 930_000);
-    assert_eq!(nearly_used(&world), [false]);
-    assert_eq!(world.used, [vec![], vec![USED]]);
+    assert_eq!(early_switch_flags(&world), [false]);
+    assert_eq!(world.reported_spis, [vec![], vec![ACTIVE_SPI]]);
     let plane = world.member.data_plane();
-    assert_eq!(plane.associations[0].volume, Some(1_024_000));
+    assert_eq!(plane.associations[0].byte_limit, Some(1_024_000));
 }
 
 #[test]
-fn a_fast_sender_asks_while_there_is_time_for_a_rekey() {
-    let mut world = staged(Some(1_000));
+fn fast_sender_reports_early_enough_for_rekey() {
+    let mut world = world_with_staged_tek(Some(1_000));
     observe(&mut world, 1, 1_000);
     observe(&mut world, 400, 400_000);
-    assert_eq!(world.used.last(), Some(&vec![USED]), "1.6 s are left");
+    assert_eq!(
+        world.reported_spis.last(),
+        Some(&vec![ACTIVE_SPI]),
+        "1.6 s are left"
+    );
 }
 
 #[test]
-fn a_key_server_that_is_away_hears_of_it_when_it_is_back() {
-    let mut world = staged(Some(1_000));
+fn exhaustion_is_reported_after_key_server_outage() {
+    let mut world = world_with_staged_tek(Some(1_000));
     world.servers[0].up = false;
     observe(&mut world, 930, 930_000);
     world.run_for(seconds(30));
-    assert_eq!(world.used.len(), 1);
+    assert_eq!(world.reported_spis.len(), 1);
     world.servers[0].up = true;
     world.run_for(seconds(120));
     observe(&mut world, 930, 930_000);
-    assert_eq!(world.used.last(), Some(&vec![USED]));
+    assert_eq!(world.reported_spis.last(), Some(&vec![ACTIVE_SPI]));
 }
 
 #[test]
-fn an_sa_is_reported_before_it_sealed_two_to_the_32_packets() {
-    let mut world = staged(None);
+fn sa_is_reported_before_its_packet_limit() {
+    let mut world = world_with_staged_tek(None);
     observe(&mut world, 1 << 31, 1 << 40);
-    assert_eq!(world.used.len(), 1);
+    assert_eq!(world.reported_spis.len(), 1);
     observe(&mut world, (1 << 32) / 10 * 9, 1 << 41);
-    assert_eq!(world.used, [vec![], vec![USED]]);
-    assert_eq!(nearly_used(&world), [true]);
+    assert_eq!(world.reported_spis, [vec![], vec![ACTIVE_SPI]]);
+    assert_eq!(early_switch_flags(&world), [true]);
 }

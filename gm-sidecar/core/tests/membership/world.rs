@@ -11,7 +11,7 @@ use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
 use gikev2::rekey;
-use gikev2::responder::{self, Refusal, Responder};
+use gikev2::responder::{self, RegistrationRejection, Responder};
 use gikev2::wire::{IdType, Identification, NotifyType, Proposal};
 use gikev2::{Secret, Transmit};
 use gm_core::member::{
@@ -24,14 +24,14 @@ use super::group::Group;
 const MEMBER: &str = "m-1.member.getvpn";
 const KEY: &[u8] = b"a pre-shared key for the tests..";
 /// One-way network delay.
-const DELAY: Duration = Duration::from_millis(5);
+const NETWORK_DELAY: Duration = Duration::from_millis(5);
 
-struct OneKey {
+struct SinglePsk {
     identity: Identification,
     key: Secret,
 }
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
         (identity == &self.identity).then_some(&self.key)
     }
@@ -41,13 +41,13 @@ pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     /// Whether the server sends and receives datagrams.
     pub(crate) up: bool,
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) rejection: Option<RegistrationRejection>,
     /// Number of datagrams that the server received while up.
-    pub(crate) heard: u32,
+    pub(crate) received: u32,
     responder: Responder,
 }
 
-struct Flight {
+struct InFlightPacket {
     to_server: bool,
     source: SocketAddr,
     destination: SocketAddr,
@@ -68,14 +68,14 @@ pub(crate) struct World {
     pub(crate) attempts: Vec<(Instant, SocketAddr)>,
     /// Identities of the members that left the group.
     pub(crate) left: Vec<Identification>,
-    pub(crate) left_because: Vec<NotifyType>,
+    pub(crate) leave_reasons: Vec<NotifyType>,
     /// Whether the member's `handle_timeout` runs only at its requested deadlines, as in
     /// production. Otherwise it runs on every event.
-    pub(crate) punctual: bool,
+    pub(crate) exact_timers: bool,
     /// The member's source address for registrations.
     pub(crate) own_address: SocketAddr,
     /// The member's address after NAT, if NAT is simulated.
-    pub(crate) translated: Option<SocketAddr>,
+    pub(crate) nat_address: Option<SocketAddr>,
     /// Send time and destination of each NAT keepalive.
     pub(crate) keep_alives: Vec<(Instant, SocketAddr)>,
     /// Exchange types of the member's requests. Only meaningful for ports other than 4500.
@@ -83,18 +83,18 @@ pub(crate) struct World {
     /// The capabilities (SAg) in the last registration.
     pub(crate) capabilities: Vec<Proposal>,
     /// The SPIs that each registration reported as nearly exhausted.
-    pub(crate) used: Vec<Vec<u32>>,
+    pub(crate) reported_spis: Vec<Vec<u32>>,
     /// The IKE SA of the last registration at the first key server.
     ike_sa: Option<responder::IkeSaHandle>,
     /// Number of in-band rekeys that the member acknowledged.
     pub(crate) confirmed_inband: u32,
     /// Delay of responses to pseudotime queries.
-    pub(crate) time_answers_take: Duration,
+    pub(crate) time_response_delay: Duration,
     /// The acknowledgement key from the last registration.
     acknowledgement_key: Option<Secret>,
     /// The rekey acknowledgements that the member sent.
     pub(crate) acknowledgements: Vec<Vec<u8>>,
-    in_flight: BTreeMap<(Instant, u64), Flight>,
+    in_flight: BTreeMap<(Instant, u64), InFlightPacket>,
     serial: u64,
 }
 
@@ -129,11 +129,11 @@ impl World {
     /// Creates a fail-close member of group 7 and `servers` key servers. The group has one active
     /// TEK with a one-hour lifetime.
     pub(crate) fn new(servers: u8) -> Self {
-        Self::with(vec![settings(7, servers)], servers)
+        Self::with_settings(vec![settings(7, servers)], servers)
     }
 
     /// Creates a member with these group settings, and `servers` key servers.
-    pub(crate) fn with(settings: Vec<GroupSettings>, servers: u8) -> Self {
+    pub(crate) fn with_settings(settings: Vec<GroupSettings>, servers: u8) -> Self {
         let now = Instant::now();
         let mut entropy = SeededEntropy::new(1);
         let groups = settings
@@ -149,15 +149,15 @@ impl World {
             .map(|index| {
                 let name = format!("ks-{index}.keyserver.getvpn");
                 let mut config = responder::Config::new(Identification::fqdn(&name));
-                config.pre_shared_keys = Some(Box::new(OneKey {
+                config.pre_shared_keys = Some(Box::new(SinglePsk {
                     identity: Identification::fqdn(MEMBER),
                     key: Secret::from_slice(KEY),
                 }));
                 Server {
                     address: server_address(index),
                     up: true,
-                    refusal: None,
-                    heard: 0,
+                    rejection: None,
+                    received: 0,
                     responder: Responder::new(config, now, &mut entropy),
                 }
             })
@@ -173,17 +173,17 @@ impl World {
             events: Vec::new(),
             attempts: Vec::new(),
             left: Vec::new(),
-            left_because: Vec::new(),
-            punctual: false,
+            leave_reasons: Vec::new(),
+            exact_timers: false,
             own_address: member_address(),
-            translated: None,
+            nat_address: None,
             keep_alives: Vec::new(),
             requests: Vec::new(),
             capabilities: Vec::new(),
-            used: Vec::new(),
+            reported_spis: Vec::new(),
             ike_sa: None,
             confirmed_inband: 0,
-            time_answers_take: Duration::ZERO,
+            time_response_delay: Duration::ZERO,
             acknowledgement_key: None,
             acknowledgements: Vec::new(),
             in_flight: BTreeMap::new(),
@@ -244,8 +244,8 @@ impl World {
         self.servers.iter_mut().for_each(|server| server.up = up);
     }
 
-    pub(crate) fn has_event(&self, wanted: impl Fn(&MemberEventKind) -> bool) -> bool {
-        self.events.iter().any(wanted)
+    pub(crate) fn has_event(&self, predicate: impl Fn(&MemberEventKind) -> bool) -> bool {
+        self.events.iter().any(predicate)
     }
 
     /// Delivers rekey datagrams to the member from the first key server's address.
@@ -260,7 +260,7 @@ impl World {
                 &mut self.entropy,
             );
         }
-        self.collect();
+        self.drain_outputs();
     }
 
     /// Sends an in-band rekey from the first key server.
@@ -270,22 +270,22 @@ impl World {
             .responder
             .rekey_inband(self.now, ike_sa, rekey, &mut self.entropy)
             .expect("an established IKE SA");
-        self.run_for(4 * DELAY);
+        self.run_for(4 * NETWORK_DELAY);
     }
 
     /// Runs the simulation for `time`.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            self.collect();
-            let flight = self.in_flight.keys().next().map(|(due, _)| *due);
+            self.drain_outputs();
+            let packet = self.in_flight.keys().next().map(|(due, _)| *due);
             let member = self.member.poll_timeout().map(|(due, _)| due);
             let servers = self
                 .servers
                 .iter()
                 .filter_map(|server| server.responder.poll_timeout())
                 .map(|(due, _)| due);
-            let next = servers.chain(flight).chain(member).min();
+            let next = servers.chain(packet).chain(member).min();
             let Some(next) = next.filter(|next| *next <= end) else {
                 self.now = end;
                 return;
@@ -294,21 +294,21 @@ impl World {
             while let Some(entry) = self.in_flight.first_entry()
                 && entry.key().0 <= self.now
             {
-                let flight = entry.remove();
-                self.deliver(flight);
-                self.collect();
+                let packet = entry.remove();
+                self.deliver(packet);
+                self.drain_outputs();
             }
             for server in &mut self.servers {
                 server.responder.handle_timeout(self.now, &mut self.entropy);
             }
             let due = self.member.poll_timeout();
-            if !self.punctual || due.is_some_and(|(due, _)| due <= self.now) {
+            if !self.exact_timers || due.is_some_and(|(due, _)| due <= self.now) {
                 self.member.handle_timeout(self.now, &mut self.entropy);
             }
         }
     }
 
-    fn collect(&mut self) {
+    fn drain_outputs(&mut self) {
         loop {
             while let Some((index, remote)) = self.member.poll_connect() {
                 self.attempts.push((self.now, remote));
@@ -333,17 +333,17 @@ impl World {
                 if transmit.payload.get(18) == Some(&240) {
                     self.acknowledgements.push(transmit.payload.clone());
                 }
-                self.fly(true, transmit);
+                self.send(true, transmit);
             }
             for index in 0..self.servers.len() {
                 while let Some(event) = self.servers[index].responder.poll_event() {
                     quiet = false;
-                    self.decide(index, event);
+                    self.handle_server_event(index, event);
                 }
                 while let Some(transmit) = self.servers[index].responder.poll_transmit() {
                     quiet = false;
                     if self.servers[index].up {
-                        self.fly(false, transmit);
+                        self.send(false, transmit);
                     }
                 }
             }
@@ -353,13 +353,13 @@ impl World {
         }
     }
 
-    fn decide(&mut self, index: usize, event: responder::Event) {
+    fn handle_server_event(&mut self, index: usize, event: responder::Event) {
         match event {
             responder::Event::Registration { handle, request } => {
                 self.acknowledgement_key = Some(request.acknowledgement_key.duplicate());
                 self.ike_sa = (index == 0).then(|| handle.ike_sa());
                 let used = request.used_traffic_keys.iter().map(|spi| spi.0);
-                self.used.push(used.collect());
+                self.reported_spis.push(used.collect());
                 self.capabilities = request.capabilities.clone().unwrap_or_default();
                 let server = &mut self.servers[index];
                 let entropy = &mut self.entropy;
@@ -367,64 +367,66 @@ impl World {
                     .groups
                     .iter_mut()
                     .find(|group| Identification::group(group.id) == request.group);
-                let answered = match (server.refusal, group) {
-                    (Some(refusal), _) => {
-                        server.responder.refuse(self.now, handle, refusal, entropy)
-                    }
+                let result = match (server.rejection, group) {
+                    (Some(rejection), _) => server
+                        .responder
+                        .reject(self.now, handle, rejection, entropy),
                     (None, Some(group)) => {
                         let grant = group.grant(self.now);
                         server.responder.accept(self.now, handle, grant, entropy)
                     }
                     (None, None) => {
-                        let refusal = Refusal::InvalidGroupId;
-                        server.responder.refuse(self.now, handle, refusal, entropy)
+                        let rejection = RegistrationRejection::InvalidGroupId;
+                        server
+                            .responder
+                            .reject(self.now, handle, rejection, entropy)
                     }
                 };
-                answered.expect("an open request");
+                result.expect("an open request");
             }
             responder::Event::Left {
                 identity, reason, ..
             } => {
                 self.left.push(identity);
-                self.left_because.push(reason);
+                self.leave_reasons.push(reason);
             }
             responder::Event::InbandRekeyed { .. } => self.confirmed_inband += 1,
             _ => {}
         }
     }
 
-    fn fly(&mut self, to_server: bool, transmit: Transmit) {
-        self.fly_for(DELAY, to_server, transmit);
+    fn send(&mut self, to_server: bool, transmit: Transmit) {
+        self.send_with_delay(NETWORK_DELAY, to_server, transmit);
     }
 
-    fn fly_for(&mut self, delay: Duration, to_server: bool, transmit: Transmit) {
+    fn send_with_delay(&mut self, delay: Duration, to_server: bool, transmit: Transmit) {
         self.serial += 1;
-        let flight = Flight {
+        let packet = InFlightPacket {
             to_server,
             source: transmit.local,
             destination: transmit.remote,
             payload: transmit.payload,
         };
         self.in_flight
-            .insert((self.now + delay, self.serial), flight);
+            .insert((self.now + delay, self.serial), packet);
     }
 
-    fn deliver(&mut self, flight: Flight) {
-        let (mut local, mut remote) = (flight.destination, flight.source);
-        if let Some(translated) = self.translated {
-            if flight.to_server {
-                remote.set_ip(translated.ip());
+    fn deliver(&mut self, packet: InFlightPacket) {
+        let (mut local, mut remote) = (packet.destination, packet.source);
+        if let Some(nat_address) = self.nat_address {
+            if packet.to_server {
+                remote.set_ip(nat_address.ip());
             } else {
                 local.set_ip(member_address().ip());
             }
         }
-        if !flight.to_server {
+        if !packet.to_server {
             self.member.handle_datagram(
                 self.now,
                 self.wall_clock,
                 local,
                 remote,
-                &flight.payload,
+                &packet.payload,
                 &mut self.entropy,
             );
             return;
@@ -434,22 +436,22 @@ impl World {
             .iter_mut()
             .find(|server| server.address.ip() == local.ip());
         if let Some(server) = server.filter(|server| server.up) {
-            server.heard += 1;
-            if let Ok(question) = rekey::time::parse(&flight.payload) {
+            server.received += 1;
+            if let Ok(query) = rekey::time::parse(&packet.payload) {
                 let key = self.acknowledgement_key.as_ref().expect("a registration");
                 // Only the key of the last registration is kept, so checks for other groups get no
                 // response.
-                if question.rekey_position().is_some() && !question.verify(key) {
+                if query.rekey_position().is_some() && !query.verify(key) {
                     return;
                 }
-                assert!(question.verify(key));
+                assert!(query.verify(key));
                 let pseudotime_ms = self.groups[0].pseudotime_ms(self.now);
-                let answer = Transmit {
+                let response = Transmit {
                     local,
                     remote,
-                    payload: question.answer(pseudotime_ms, key).expect("a message"),
+                    payload: query.build_response(pseudotime_ms, key).expect("a message"),
                 };
-                self.fly_for(self.time_answers_take, false, answer);
+                self.send_with_delay(self.time_response_delay, false, response);
                 return;
             }
             server.responder.handle_datagram(
@@ -457,7 +459,7 @@ impl World {
                 0,
                 local,
                 remote,
-                &flight.payload,
+                &packet.payload,
                 &mut self.entropy,
             );
         }

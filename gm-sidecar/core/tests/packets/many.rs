@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplay, Group};
 use gm_core::esp::AeadProvider;
-use gm_core::esp::open::{Envelope, open};
+use gm_core::esp::open::{EspHeader, open};
 use gm_core::esp::{Algorithm, KeyMaterial, Spi};
 use gm_core::ip::Family;
 use gm_core::sad::{Inbound, Outcome, Queues, ReplayTable, ReplayWindows};
 use gm_core::spd::{Action, Rule};
 
 use super::cipher::RustCrypto;
-use super::packet::{Plan, V4, checksum, put};
-use super::world::{Member, association, outer, selector};
+use super::packet::{PacketSpec, V4, checksum, put_u16};
+use super::world::{Member, association, outer_header, selector};
 
 /// Returns a rule that protects UDP traffic to `port` between the default test hosts.
-fn to_port(port: u16, association: u16) -> Rule {
+fn udp_port_rule(port: u16, association: u16) -> Rule {
     let mut selector = selector([V4.0.into(), V4.0.into()], [V4.1.into(), V4.1.into()]);
     selector.protocol = Some(17);
     selector.destination_ports = port..=port;
@@ -28,15 +28,15 @@ fn to_port(port: u16, association: u16) -> Rule {
 }
 
 fn datagram_to(port: u16) -> Vec<u8> {
-    Plan {
+    PacketSpec {
         ports: (5000, port),
-        ..Plan::default()
+        ..PacketSpec::default()
     }
     .build()
 }
 
 /// Asserts that exactly one packet was sent, removes it and returns its SPI.
-fn sent_under(member: &mut Member) -> u32 {
+fn take_sent_spi(member: &mut Member) -> u32 {
     let packets = member.wire.packets();
     member.wire.bursts.clear();
     assert_eq!(packets.len(), 1);
@@ -45,14 +45,14 @@ fn sent_under(member: &mut Member) -> u32 {
 
 // GET VPN row 12
 #[test]
-fn each_flow_of_a_member_of_two_groups_uses_the_sa_of_its_own_group() {
+fn each_flow_uses_sa_of_its_own_group() {
     let now = Instant::now();
     let mut member = Member::new(1, now);
     let base = member.plane.groups[0].clone();
     let group = |group_id, port| Group {
         group_id,
-        other_list: None,
-        rules: vec![to_port(port, 1)],
+        transition_rules: None,
+        rules: vec![udp_port_rule(port, 1)],
         ..base.clone()
     };
     let of_group = |spi, group| {
@@ -65,14 +65,14 @@ fn each_flow_of_a_member_of_two_groups_uses_the_sa_of_its_own_group() {
     member.install();
     for (port, spi) in [(5001, 0x1001), (6001, 0x2002), (5001, 0x1001)] {
         assert_eq!(member.seal(&datagram_to(port)), Outcome::Sealed(1));
-        assert_eq!(sent_under(&mut member), spi, "port {port}");
+        assert_eq!(take_sent_spi(&mut member), spi, "port {port}");
     }
     // After the first group is removed, the second group keeps using its SA.
     member.plane.groups.remove(0);
     member.plane.associations = vec![of_group(0x2002, 0)];
     member.install();
     assert_eq!(member.seal(&datagram_to(6001)), Outcome::Sealed(1));
-    assert_eq!(sent_under(&mut member), 0x2002);
+    assert_eq!(take_sent_spi(&mut member), 0x2002);
     assert_eq!(
         member.seal(&datagram_to(5001)),
         Outcome::Dropped(DropReason::NoPolicy)
@@ -81,28 +81,28 @@ fn each_flow_of_a_member_of_two_groups_uses_the_sa_of_its_own_group() {
 
 // GET VPN row 116
 #[test]
-fn each_list_of_a_group_uses_its_own_cipher() {
+fn each_association_uses_its_own_cipher() {
     let now = Instant::now();
     let mut member = Member::new(1, now);
-    member.plane.groups[0].rules = vec![to_port(5001, 1), to_port(6001, 2)];
-    let strong = Arc::new(association(0x1001, Family::V4, 1, now));
-    let mut quick = association(0x2002, Family::V4, 1, now);
-    quick.association = 2;
-    quick.key = KeyMaterial::new(Algorithm::Aes128Gcm, &[9; 20]).expect("20 bytes");
-    let quick = Arc::new(quick);
-    member.plane.associations = vec![Arc::clone(&strong), Arc::clone(&quick)];
+    member.plane.groups[0].rules = vec![udp_port_rule(5001, 1), udp_port_rule(6001, 2)];
+    let aes256 = Arc::new(association(0x1001, Family::V4, 1, now));
+    let mut aes128 = association(0x2002, Family::V4, 1, now);
+    aes128.association = 2;
+    aes128.key = KeyMaterial::new(Algorithm::Aes128Gcm, &[9; 20]).expect("20 bytes");
+    let aes128 = Arc::new(aes128);
+    member.plane.associations = vec![Arc::clone(&aes256), Arc::clone(&aes128)];
     member.install();
-    for (port, spi, key) in [(5001, 0x1001, &strong.key), (6001, 0x2002, &quick.key)] {
+    for (port, spi, key) in [(5001, 0x1001, &aes256.key), (6001, 0x2002, &aes128.key)] {
         let plain = datagram_to(port);
         assert_eq!(member.seal(&plain), Outcome::Sealed(1));
         let mut packet = member.wire.packets().remove(0);
-        assert_eq!(sent_under(&mut member), spi);
-        let envelope = Envelope::parse(&packet).expect("an ESP packet");
+        assert_eq!(take_sent_spi(&mut member), spi);
+        let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
         let cipher = RustCrypto.expand(key);
         let opened = open(
             cipher.as_ref(),
             key.salt(),
-            &envelope,
+            &esp_header,
             Family::V4,
             false,
             &mut packet,
@@ -114,15 +114,15 @@ fn each_list_of_a_group_uses_its_own_cipher() {
 
 // GET VPN row 3
 #[test]
-fn whoever_the_route_leads_to_can_open_the_next_packet() {
+fn any_member_can_open_packet_after_route_change() {
     let now = Instant::now();
     let mut sender = Member::new(1, now);
     let (mut first, mut second) = (Member::new(2, now), Member::new(3, now));
-    let packet = Plan::default().build();
+    let packet = PacketSpec::default().build();
     let mut deliver = |receiver: &mut Member| {
         sender.seal(&packet);
         let (route, sealed, _) = sender.wire.bursts.pop().expect("sealed");
-        receiver.open(&outer(&route), &sealed)
+        receiver.open(&outer_header(&route), &sealed)
     };
     assert_eq!(deliver(&mut first), Ok(packet.clone()));
     // After a route change, the second receiver can decrypt without any negotiation.
@@ -131,19 +131,22 @@ fn whoever_the_route_leads_to_can_open_the_next_packet() {
 }
 
 #[test]
-fn ten_thousand_senders_share_one_sa_and_cost_a_receiver_a_window_each() {
+fn ten_thousand_senders_share_one_sa_with_one_window_each() {
     const SENDERS: u32 = 10_000;
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(1, now), Member::new(SENDERS + 1, now));
     let windows = Arc::new(ReplayWindows::new(65_536, Queues::ONE));
-    receiver.inbound = Inbound::on_queue(Arc::clone(&windows), 0);
-    let packet = Plan::default().build();
+    receiver.inbound = Inbound::for_queue(Arc::clone(&windows), 0);
+    let packet = PacketSpec::default().build();
     for id in 1..=SENDERS {
         sender.plane.associations = vec![Arc::new(association(0x4001, Family::V4, id, now))];
         sender.install();
         sender.seal(&packet);
         let (route, sealed, _) = sender.wire.bursts.pop().expect("sealed");
-        assert_eq!(receiver.open(&outer(&route), &sealed), Ok(packet.clone()));
+        assert_eq!(
+            receiver.open(&outer_header(&route), &sealed),
+            Ok(packet.clone())
+        );
     }
     // The receiver still has only one SA per IP version.
     assert_eq!(receiver.installed.associations().len(), 2);
@@ -152,8 +155,8 @@ fn ten_thousand_senders_share_one_sa_and_cost_a_receiver_a_window_each() {
     used.dedup();
     assert_eq!(used, [Spi(0x4001)]);
     assert_eq!(windows.usage().evicted, 0);
-    let octets = windows.usage().kept * ReplayTable::OCTETS;
-    assert!(octets < 700 * SENDERS as usize, "{octets}");
+    let bytes = windows.usage().kept * ReplayTable::BYTES_PER_WINDOW;
+    assert!(bytes < 700 * SENDERS as usize, "{bytes}");
 }
 
 // GET VPN row 9
@@ -163,22 +166,25 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
     let mut sender = Member::new(1, now);
     let mut receivers: Vec<Member> = (2..22).map(|number| Member::new(number, now)).collect();
     for id in 0..1000 {
-        let mut packet = Plan {
+        let mut packet = PacketSpec {
             id,
-            ..Plan::default()
+            ..PacketSpec::default()
         }
         .build();
         packet[16..20].copy_from_slice(&[239, 1, 1, 1]);
-        put(&mut packet, 10, 0);
+        put_u16(&mut packet, 10, 0);
         let sum = checksum(&[&packet[..20]]);
-        put(&mut packet, 10, sum);
+        put_u16(&mut packet, 10, sum);
         // Disable the UDP checksum (RFC 768), because the destination address was changed above.
-        put(&mut packet, 26, 0);
+        put_u16(&mut packet, 26, 0);
         assert_eq!(sender.seal(&packet), Outcome::Sealed(1));
         let (route, sealed, _) = sender.wire.bursts.last().cloned().expect("sealed");
         assert_eq!(route.destination, std::net::IpAddr::from([239, 1, 1, 1]));
         for receiver in &mut receivers {
-            assert_eq!(receiver.open(&outer(&route), &sealed), Ok(packet.clone()));
+            assert_eq!(
+                receiver.open(&outer_header(&route), &sealed),
+                Ok(packet.clone())
+            );
         }
     }
     assert_eq!(sender.wire.packets().len(), 1000);
@@ -186,21 +192,22 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
 
 // GET VPN row 142
 #[test]
-fn the_stamp_of_packets_grows_with_the_pseudotime() {
+fn packet_timestamp_follows_pseudotime() {
     let mut member = Member::new(1, Instant::now());
-    member.change(|sa| sa.anti_replay = AntiReplay::time(Duration::from_secs(5)));
+    member
+        .reinstall_sas(|sa| sa.anti_replay = AntiReplay::with_time_window(Duration::from_secs(5)));
     let sa = Arc::clone(&member.plane.associations[0]);
     let mut stamps = Vec::new();
     for after in [0, 1, 250, 1_000, 60_000] {
         member.now += Duration::from_millis(after);
-        member.seal(&Plan::default().build());
+        member.seal(&PacketSpec::default().build());
         let (_, mut packet, _) = member.wire.bursts.pop().expect("sealed");
-        let envelope = Envelope::parse(&packet).expect("an ESP packet");
+        let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
         let cipher = RustCrypto.expand(&sa.key);
         let opened = open(
             cipher.as_ref(),
             sa.key.salt(),
-            &envelope,
+            &esp_header,
             Family::V4,
             true,
             &mut packet,

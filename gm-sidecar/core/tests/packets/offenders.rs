@@ -6,30 +6,30 @@ use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplay, Pseudotime};
 use gm_core::esp::SenderId;
 use gm_core::offenders::{Offence, Offender};
-use gm_core::sad::Outer;
+use gm_core::sad::OuterHeader;
 
-use super::packet::{Plan, V4};
-use super::world::{Member, outer};
+use super::packet::{PacketSpec, V4};
+use super::world::{Member, outer_header};
 
-fn sealed_by(sender: &mut Member) -> (Outer, Vec<u8>) {
-    sender.seal(&Plan::default().build());
+fn sealed_by(sender: &mut Member) -> (OuterHeader, Vec<u8>) {
+    sender.seal(&PacketSpec::default().build());
     let (route, packet, _) = sender.wire.bursts.pop().expect("sealed");
-    (outer(&route), packet)
+    (outer_header(&route), packet)
 }
 
 /// Asserts that `receiver` rejects the packet. Returns the drop reason and the reported offender,
 /// if any.
-fn refused(
+fn expect_rejection(
     receiver: &mut Member,
-    outer: &Outer,
+    outer: &OuterHeader,
     packet: &[u8],
 ) -> (DropReason, Option<(Offence, SenderId)>) {
     let mut packet = packet.to_vec();
-    let refused = receiver
+    let rejected = receiver
         .inbound
         .handle(&receiver.installed, receiver.now, outer, &mut packet)
         .expect_err("the packet is rejected");
-    let named = refused.offender.map(|offender| {
+    let reported = rejected.offender.map(|offender| {
         let sender_id = offender.sender_id.expect("an ESP offender has a Sender-ID");
         let expected = Offender {
             group_id: 1,
@@ -42,29 +42,29 @@ fn refused(
         assert_eq!(offender, expected);
         (offender.offence, sender_id)
     });
-    (refused.reason, named)
+    (rejected.reason, reported)
 }
 
 #[test]
-fn a_repeated_packet_names_who_sealed_it_whoever_it_seems_to_come_from() {
+fn replay_is_attributed_to_inner_source_despite_spoofed_outer_source() {
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
-    let forged = Outer {
+    let forged = OuterHeader {
         source: [192, 0, 2, 1].into(),
         ..outer
     };
     for outer in [outer, forged] {
         assert_eq!(
-            refused(&mut receiver, &outer, &packet),
+            expect_rejection(&mut receiver, &outer, &packet),
             (DropReason::Replayed, Some((Offence::Replayed, SenderId(5))))
         );
     }
 }
 
 #[test]
-fn a_packet_outside_the_time_window_names_its_sender_and_the_side() {
+fn time_window_violation_reports_sender_and_direction() {
     let now = Instant::now();
     let window = Duration::from_secs(5);
     for (milliseconds, offence) in [(994_999, Offence::TooOld), (1_005_001, Offence::TooNew)] {
@@ -74,18 +74,18 @@ fn a_packet_outside_the_time_window_names_its_sender_and_the_side() {
             milliseconds,
         });
         for member in [&mut sender, &mut receiver] {
-            member.change(|sa| sa.anti_replay = AntiReplay::time(window));
+            member.reinstall_sas(|sa| sa.anti_replay = AntiReplay::with_time_window(window));
         }
         let (outer, packet) = sealed_by(&mut sender);
         assert_eq!(
-            refused(&mut receiver, &outer, &packet),
+            expect_rejection(&mut receiver, &outer, &packet),
             (DropReason::OutsideTimeWindow, Some((offence, SenderId(5))))
         );
     }
 }
 
 #[test]
-fn a_forged_packet_accuses_nobody() {
+fn forged_packet_is_not_attributed() {
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, mut packet) = sealed_by(&mut sender);
@@ -93,27 +93,31 @@ fn a_forged_packet_accuses_nobody() {
     // Forge a packet that differs from the received packet only in its ICV.
     *packet.last_mut().expect("an ICV") ^= 1;
     assert_eq!(
-        refused(&mut receiver, &outer, &packet),
+        expect_rejection(&mut receiver, &outer, &packet),
         (DropReason::Replayed, None)
     );
     let (outer, mut packet) = sealed_by(&mut sender);
     *packet.last_mut().expect("an ICV") ^= 1;
     assert_eq!(
-        refused(&mut receiver, &outer, &packet),
+        expect_rejection(&mut receiver, &outer, &packet),
         (DropReason::AuthenticationFailed, None)
     );
 }
 
 #[test]
-fn of_a_flood_of_repeated_packets_only_some_are_looked_into() {
+fn replay_attribution_is_rate_limited() {
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
-    let named = |receiver: &mut Member| refused(receiver, &outer, &packet).1.is_some();
-    let looked_into = (0..5000).filter(|_| named(&mut receiver)).count();
-    assert!((1..5000).contains(&looked_into), "{looked_into}");
-    assert!(!named(&mut receiver));
+    let is_attributed =
+        |receiver: &mut Member| expect_rejection(receiver, &outer, &packet).1.is_some();
+    let attributed = (0..5000).filter(|_| is_attributed(&mut receiver)).count();
+    assert!((1..5000).contains(&attributed), "{attributed}");
+    assert!(!is_attributed(&mut receiver));
     receiver.now += Duration::from_secs(1);
-    assert!(named(&mut receiver), "the rate limit resets after a second");
+    assert!(
+        is_attributed(&mut receiver),
+        "the rate limit resets after a second"
+    );
 }

@@ -14,13 +14,13 @@ pub(crate) fn checksum(parts: &[&[u8]]) -> u16 {
     !(sum as u16)
 }
 
-pub(crate) fn put(packet: &mut [u8], at: usize, word: u16) {
+pub(crate) fn put_u16(packet: &mut [u8], at: usize, word: u16) {
     packet[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
 /// The header fields and payload of a test packet.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct PacketSpec {
     pub(crate) v6: bool,
     pub(crate) tcp: bool,
     pub(crate) class: u8,
@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     pub(crate) payload: Vec<u8>,
 }
 
-impl Default for Plan {
+impl Default for PacketSpec {
     fn default() -> Self {
         Self {
             v6: false,
@@ -58,7 +58,7 @@ pub(crate) fn v6(last: u8) -> [u8; 16] {
     address
 }
 
-impl Plan {
+impl PacketSpec {
     /// Builds the packet with valid checksums.
     pub(crate) fn build(&self) -> Vec<u8> {
         let mut upper = Vec::new();
@@ -90,7 +90,7 @@ impl Plan {
         if sum == 0 && !self.tcp {
             sum = 0xffff;
         }
-        put(&mut upper, checksum_at, sum);
+        put_u16(&mut upper, checksum_at, sum);
         let mut packet = if self.v6 {
             let mut head = vec![0x60 | self.class >> 4, self.class << 4, 0, 0];
             head.extend((upper.len() as u16).to_be_bytes());
@@ -111,7 +111,7 @@ impl Plan {
             ]);
             head.extend(addresses);
             let sum = checksum(&[&head]);
-            put(&mut head, 10, sum);
+            put_u16(&mut head, 10, sum);
             head
         };
         packet.extend(upper);

@@ -8,11 +8,11 @@ use gm_core::esp::Encapsulation;
 use gm_core::esp::{SenderId, Spi};
 use gm_core::ip::header::Header;
 use gm_core::ip::icmp;
-use gm_core::sad::{Outcome, PathReport};
+use gm_core::sad::{Outcome, PathMtuReport};
 use gm_core::spd::{Action, Rule};
 
-use super::packet::{Plan, V4, checksum, put};
-use super::sending::{member, received};
+use super::packet::{PacketSpec, V4, checksum, put_u16};
+use super::sending::{decrypt_sent, member};
 use super::world::{Member, selector};
 
 /// ICMP "packet too big" errors captured from Linux 6.18. They quote ESP-in-UDP packets between
@@ -20,7 +20,7 @@ use super::world::{Member, selector};
 const LINUX_V4: &str = include_str!("linux_too_big_ipv4.hex");
 const LINUX_V6: &str = include_str!("linux_too_big_ipv6.hex");
 
-fn octets(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     hex::decode(text.replace('\n', "")).expect("hexadecimal")
 }
 
@@ -29,37 +29,37 @@ fn address(text: &str) -> IpAddr {
 }
 
 #[test]
-fn reports_of_linux_routers_are_read() {
-    let read = |text| PathReport::read(&octets(text)).expect("a report");
+fn parses_icmp_errors_from_linux() {
+    let read = |text| PathMtuReport::parse(&decode_hex(text)).expect("a report");
     let v4 = read(LINUX_V4);
     assert_eq!(
         (v4.source, v4.destination),
         (address("10.1.101.2"), address("10.1.102.4"))
     );
-    assert_eq!((v4.encapsulation, v4.octets), (Encapsulation::Udp, 1400));
+    assert_eq!((v4.encapsulation, v4.mtu), (Encapsulation::Udp, 1400));
     let v6 = read(LINUX_V6);
     assert_eq!(
         (v6.source, v6.destination),
         (address("fd00:1:101::4"), address("fd00:1:102::4"))
     );
-    assert_eq!((v6.encapsulation, v6.octets), (Encapsulation::Udp, 1400));
+    assert_eq!((v6.encapsulation, v6.mtu), (Encapsulation::Udp, 1400));
     for text in [LINUX_V4, LINUX_V6] {
-        let report = octets(text);
+        let report = decode_hex(text);
         for at in 0..report.len() {
             let mut damaged = report.clone();
             damaged[at] ^= 0x10;
             // Corruption in the outer IP header may go undetected. Only its structural fields and,
             // for IPv6, its addresses are checked.
             if at >= 40 {
-                assert_eq!(PathReport::read(&damaged), None, "byte {at}");
+                assert_eq!(PathMtuReport::parse(&damaged), None, "byte {at}");
             }
-            let _ = PathReport::read(&report[..at]);
+            let _ = PathMtuReport::parse(&report[..at]);
         }
     }
 }
 
 /// Builds a router's ICMP error for the last packet that `member` sent, with next-hop MTU `mtu`.
-fn report(member: &Member, octets: usize) -> Vec<u8> {
+fn too_big_error(member: &Member, mtu: usize) -> Vec<u8> {
     let (route, burst, _) = member.wire.bursts.last().expect("sent");
     let udp = route.encapsulation == Encapsulation::Udp;
     let mut upper = if udp {
@@ -85,81 +85,81 @@ fn report(member: &Member, octets: usize) -> Vec<u8> {
                 0,
             ];
             head.extend([source.octets(), destination.octets()].concat());
-            put(&mut head, 2, (20 + upper.len()) as u16);
+            put_u16(&mut head, 2, (20 + upper.len()) as u16);
             let sum = checksum(&[&head]);
-            put(&mut head, 10, sum);
+            put_u16(&mut head, 10, sum);
             head
         }
         (IpAddr::V6(source), IpAddr::V6(destination)) => {
             let mut head = vec![0x60, 0, 0, 0, 0, 0, if udp { 17 } else { 50 }, 64];
             head.extend([source.octets(), destination.octets()].concat());
-            put(&mut head, 4, upper.len() as u16);
+            put_u16(&mut head, 4, upper.len() as u16);
             head
         }
         _ => panic!("source and destination must have the same IP version"),
     };
     packet.extend(upper);
-    let mut answer = [0; icmp::MAX_LENGTH];
+    let mut buffer = [0; icmp::MAX_LENGTH];
     let header = Header::parse(&packet).expect("a packet");
-    let length = icmp::too_big(&packet, &header, octets, &mut answer).expect("an ICMP error");
-    answer[..length].to_vec()
+    let length = icmp::write_too_big(&packet, &header, mtu, &mut buffer).expect("an ICMP error");
+    buffer[..length].to_vec()
 }
 
-fn large(v6: bool) -> Plan {
-    Plan {
+fn large_packet(v6: bool) -> PacketSpec {
+    PacketSpec {
         v6,
         payload: vec![3; 1350],
-        ..Plan::default()
+        ..PacketSpec::default()
     }
 }
 
 #[test]
-fn only_a_report_that_quotes_a_packet_as_we_sent_it_counts() {
+fn accepts_only_icmp_errors_that_quote_own_packet() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
         for v6 in [false, true] {
             let mut member = member();
-            member.change(|sa| sa.encapsulation = encapsulation);
-            member.seal(&large(v6).build());
-            let said = report(&member, 1400);
-            let read = PathReport::read(&said).expect("a report");
-            assert!(read.concerns(&member.installed));
-            assert_eq!(read.octets, 1400);
+            member.reinstall_sas(|sa| sa.encapsulation = encapsulation);
+            member.seal(&large_packet(v6).build());
+            let error = too_big_error(&member, 1400);
+            let parsed = PathMtuReport::parse(&error).expect("a report");
+            assert!(parsed.quotes_own_packet(&member.installed));
+            assert_eq!(parsed.mtu, 1400);
             assert_eq!(
-                PathReport::read(&report(&member, 1500)),
+                PathMtuReport::parse(&too_big_error(&member, 1500)),
                 None,
                 "the packet fits the reported MTU"
             );
 
             let forged = [
-                PathReport {
-                    spi: Spi(read.spi.0 + 1),
-                    ..read
+                PathMtuReport {
+                    spi: Spi(parsed.spi.0 + 1),
+                    ..parsed
                 },
-                PathReport {
+                PathMtuReport {
                     iv: Some([0, 0, 9, 0, 0, 0, 0, 1]),
-                    ..read
+                    ..parsed
                 },
-                PathReport {
+                PathMtuReport {
                     encapsulation: match encapsulation {
                         Encapsulation::Udp => Encapsulation::Raw,
                         Encapsulation::Raw => Encapsulation::Udp,
                     },
-                    ..read
+                    ..parsed
                 },
             ];
             assert!(
                 !forged
                     .iter()
-                    .any(|report| report.concerns(&member.installed))
+                    .any(|report| report.quotes_own_packet(&member.installed))
             );
             // A router may truncate the quote before the IV.
-            assert!(PathReport { iv: None, ..read }.concerns(&member.installed));
-            member.change(|sa| {
+            assert!(PathMtuReport { iv: None, ..parsed }.quotes_own_packet(&member.installed));
+            member.reinstall_sas(|sa| {
                 sa.encapsulation = encapsulation;
                 sa.sender_ids = vec![SenderId(77)];
             });
             assert!(
-                !read.concerns(&member.installed),
+                !parsed.quotes_own_packet(&member.installed),
                 "the Sender-ID belongs to another member"
             );
         }
@@ -167,10 +167,10 @@ fn only_a_report_that_quotes_a_packet_as_we_sent_it_counts() {
 }
 
 #[test]
-fn a_report_about_addresses_that_no_permit_covers_does_not_count() {
+fn ignores_icmp_error_for_unprotected_addresses() {
     let mut member = member();
-    member.seal(&large(false).build());
-    let read = PathReport::read(&report(&member, 1400)).expect("a report");
+    member.seal(&large_packet(false).build());
+    let read = PathMtuReport::parse(&too_big_error(&member, 1400)).expect("a report");
     let (here, there) = (V4.0.into(), V4.1.into());
     let permit = |from: IpAddr, to: IpAddr| Rule {
         selector: selector([from, to], [from, to]),
@@ -178,26 +178,28 @@ fn a_report_about_addresses_that_no_permit_covers_does_not_count() {
     };
     member.plane.groups[0].rules = vec![permit(here, there)];
     member.install();
-    assert!(read.concerns(&member.installed));
+    assert!(read.quotes_own_packet(&member.installed));
     member.plane.groups[0].rules = vec![permit(there, here)];
     member.install();
-    assert!(!read.concerns(&member.installed));
+    assert!(!read.quotes_own_packet(&member.installed));
 }
 
 #[test]
-fn a_sender_hears_of_a_path_in_its_own_terms_and_its_tcp_goes_on_at_once() {
+fn reports_inner_mtu_to_sender_and_splits_tcp_immediately() {
     for v6 in [false, true] {
         let mut member = member();
         let destination = if v6 { address("fd77::2") } else { V4.1.into() };
-        member.outbound.learn_path(destination, 1380, member.now);
-        let datagram = large(v6).build();
+        member
+            .outbound
+            .learn_path_mtu(destination, 1380, member.now);
+        let datagram = large_packet(v6).build();
         assert_eq!(member.seal(&datagram), Outcome::Dropped(DropReason::TooBig));
-        let segment = Plan {
+        let segment = PacketSpec {
             tcp: true,
-            ..large(v6)
+            ..large_packet(v6)
         };
         assert_eq!(member.seal(&segment.build()), Outcome::Sealed(2));
-        let pieces = received(&member);
+        let pieces = decrypt_sent(&member);
         let headers = if v6 { 60 } else { 40 };
         let payload: Vec<u8> = pieces
             .iter()
@@ -207,21 +209,23 @@ fn a_sender_hears_of_a_path_in_its_own_terms_and_its_tcp_goes_on_at_once() {
         // Both ICMP errors report the inner MTU, which equals the size of the first TCP segment.
         assert_eq!(member.wire.replies.len(), 2);
         for reply in &member.wire.replies {
-            let said = if v6 { &reply[46..48] } else { &reply[26..28] };
-            assert_eq!(said, (pieces[0].len() as u16).to_be_bytes());
+            let reported_mtu = if v6 { &reply[46..48] } else { &reply[26..28] };
+            assert_eq!(reported_mtu, (pieces[0].len() as u16).to_be_bytes());
         }
     }
 }
 
 #[test]
-fn tcp_that_is_signed_or_damaged_is_not_cut() {
+fn signed_or_corrupt_tcp_is_not_split() {
     let mut member = member();
-    member.outbound.learn_path(V4.1.into(), 1300, member.now);
-    let plain = Plan {
+    member
+        .outbound
+        .learn_path_mtu(V4.1.into(), 1300, member.now);
+    let plain = PacketSpec {
         tcp: true,
-        ..large(false)
+        ..large_packet(false)
     };
-    let signed = |kind| Plan {
+    let signed = |kind| PacketSpec {
         options: [&[1, 1, kind, 18][..], &[7; 16]].concat(),
         ..plain.clone()
     };
@@ -235,14 +239,14 @@ fn tcp_that_is_signed_or_damaged_is_not_cut() {
 }
 
 #[test]
-fn a_path_that_swallows_large_segments_is_found_by_what_is_sent_again() {
+fn detects_black_hole_from_retransmissions() {
     for v6 in [false, true] {
         let mut member = member();
         let segment = |number: u32| {
-            Plan {
+            PacketSpec {
                 tcp: true,
                 sequence: 1350 * number,
-                ..large(v6)
+                ..large_packet(v6)
             }
             .build()
         };
@@ -267,25 +271,25 @@ fn a_path_that_swallows_large_segments_is_found_by_what_is_sent_again() {
 }
 
 #[test]
-fn routers_may_cut_what_its_sender_lets_them_cut_but_for_a_packet_that_asks() {
+fn outer_df_follows_inner_df_except_for_pmtu_probes() {
     let mut member = member();
-    let mut forbids = |plan: &Plan, after| {
+    let mut sets_df = |plan: &PacketSpec, after| {
         member.now += Duration::from_secs(after);
         member.seal(&plan.build());
         member.wire.bursts.pop().expect("sent").0.dont_fragment
     };
-    let free = Plan {
+    let without_df = PacketSpec {
         dont_fragment: false,
-        ..large(false)
+        ..large_packet(false)
     };
-    let small = Plan {
+    let small = PacketSpec {
         dont_fragment: false,
-        ..Plan::default()
+        ..PacketSpec::default()
     };
-    assert!(forbids(&large(false), 0) && forbids(&large(true), 0));
-    assert!(!forbids(&small, 0));
+    assert!(sets_df(&large_packet(false), 0) && sets_df(&large_packet(true), 0));
+    assert!(!sets_df(&small, 0));
     assert_eq!(
-        [0, 1, 8, 1, 1].map(|after| forbids(&free, after)),
+        [0, 1, 8, 1, 1].map(|after| sets_df(&without_df, after)),
         [true, false, false, true, false]
     );
 }

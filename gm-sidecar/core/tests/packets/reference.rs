@@ -5,14 +5,14 @@ use std::time::Instant;
 use gm_core::DropReason;
 use gm_core::esp::AeadProvider;
 use gm_core::esp::iv::IvFormat;
-use gm_core::esp::open::{Envelope, open};
+use gm_core::esp::open::{EspHeader, open};
 use gm_core::esp::seal::Sealer;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 
 use super::cipher::RustCrypto;
-use super::packet::Plan;
-use super::world::{Member, outer};
+use super::packet::PacketSpec;
+use super::world::{Member, outer_header};
 
 const INNER: &str = "450000211234000010117d59c6336407ef01020313881389000d000068656c6c6f";
 const PACKET: &str = "c0ffee01000000010050000000000001\
@@ -36,7 +36,7 @@ fn sealer() -> Sealer {
 }
 
 #[test]
-fn the_reference_packet_is_sealed_octet_by_octet() {
+fn sealing_matches_reference_packet() {
     let inner = hex::decode(INNER).expect("hex");
     let layout = sealer().layout();
     let mut packet = vec![0xee; layout.sealed_length(inner.len())];
@@ -46,15 +46,15 @@ fn the_reference_packet_is_sealed_octet_by_octet() {
 }
 
 #[test]
-fn the_reference_packet_is_opened_and_any_flipped_bit_is_noticed() {
+fn opens_reference_packet_and_detects_any_bit_flip() {
     let aead = RustCrypto.expand(&key());
     let sealed = hex::decode(PACKET).expect("hex");
     let try_open = |mut packet: Vec<u8>| {
-        let envelope = Envelope::parse(&packet).expect("long enough");
+        let esp_header = EspHeader::parse(&packet).expect("long enough");
         open(
             &*aead,
             key().salt(),
-            &envelope,
+            &esp_header,
             Family::V4,
             false,
             &mut packet,
@@ -74,21 +74,21 @@ fn the_reference_packet_is_opened_and_any_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn what_one_member_seals_another_opens_for_every_length() {
+fn packets_of_every_length_round_trip() {
     let now = Instant::now();
     let (mut left, mut right) = (Member::new(1, now), Member::new(2, now));
     for v6 in [false, true] {
         for length in 0..70 {
-            let packet = Plan {
+            let packet = PacketSpec {
                 v6,
                 payload: vec![7; length],
-                ..Plan::default()
+                ..PacketSpec::default()
             }
             .build();
             left.seal(&packet);
             let (route, sealed, _) = left.wire.bursts.pop().expect("sealed");
             assert_eq!(sealed.len() % 4, 0);
-            assert_eq!(right.open(&outer(&route), &sealed), Ok(packet));
+            assert_eq!(right.open(&outer_header(&route), &sealed), Ok(packet));
         }
     }
 }

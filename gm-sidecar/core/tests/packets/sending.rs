@@ -8,19 +8,19 @@ use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplay, Direction};
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::sad::{MOST_SEGMENTS, Outcome};
+use gm_core::sad::{MAX_SEGMENTS, Outcome};
 use gm_core::spd::{Action, Rule};
 
-use super::packet::{Plan, V4};
-use super::segments::{plain_cut, super_packet};
-use super::world::{Member, association, outer, selector};
+use super::packet::{PacketSpec, V4};
+use super::segments::{gso_packet, reference_segments};
+use super::world::{Member, association, outer_header, selector};
 
 pub(crate) fn member() -> Member {
     Member::new(1, Instant::now())
 }
 
 /// Decrypts everything that `from` sent on a second member, and returns the inner packets.
-pub(crate) fn received(from: &Member) -> Vec<Vec<u8>> {
+pub(crate) fn decrypt_sent(from: &Member) -> Vec<Vec<u8>> {
     let mut receiver = Member::new(2, from.now);
     receiver.plane.associations = from
         .plane
@@ -30,12 +30,14 @@ pub(crate) fn received(from: &Member) -> Vec<Vec<u8>> {
         .collect();
     let protection = from.plane.associations[0].anti_replay;
     let encapsulation = from.plane.associations[0].encapsulation;
-    receiver.change(|sa| (sa.anti_replay, sa.encapsulation) = (protection, encapsulation));
+    receiver.reinstall_sas(|sa| (sa.anti_replay, sa.encapsulation) = (protection, encapsulation));
     from.wire
         .bursts
         .iter()
         .flat_map(|(route, burst, segment)| {
-            burst.chunks(*segment).map(|packet| (outer(route), packet))
+            burst
+                .chunks(*segment)
+                .map(|packet| (outer_header(route), packet))
         })
         .map(|(outer, packet)| {
             receiver
@@ -46,51 +48,51 @@ pub(crate) fn received(from: &Member) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_super_packet_leaves_as_one_train_of_equal_packets() {
+fn gso_packet_is_sent_as_one_burst() {
     for v6 in [false, true] {
         let mut member = member();
-        let plan = Plan {
+        let plan = PacketSpec {
             v6,
             tcp: true,
             payload: vec![9; 20_000],
-            ..Plan::default()
+            ..PacketSpec::default()
         };
-        let (virtio, packet) = super_packet(&plan, 1300);
+        let (virtio, packet) = gso_packet(&plan, 1300);
         assert_eq!(member.seal_with(virtio, &packet), Outcome::Sealed(16));
         assert_eq!(member.wire.bursts.len(), 1);
-        assert_eq!(received(&member), plain_cut(&plan, 1300));
+        assert_eq!(decrypt_sent(&member), reference_segments(&plan, 1300));
     }
 }
 
 #[test]
-fn a_train_ends_at_the_most_segments_and_octets_a_datagram_may_have() {
+fn burst_respects_segment_and_size_limits() {
     let mut member = member();
     for (size, count) in [(100, 640), (1300, 48)] {
         member.wire.bursts.clear();
-        let plan = Plan {
+        let plan = PacketSpec {
             tcp: true,
             payload: vec![9; size * count],
-            ..Plan::default()
+            ..PacketSpec::default()
         };
-        let (virtio, packet) = super_packet(&plan, size);
+        let (virtio, packet) = gso_packet(&plan, size);
         assert_eq!(member.seal_with(virtio, &packet), Outcome::Sealed(count));
         for (_, burst, segment) in &member.wire.bursts {
-            assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MOST_SEGMENTS);
+            assert!(burst.len() <= 65_507 && burst.len().div_ceil(*segment) <= MAX_SEGMENTS);
         }
         assert_eq!(member.wire.packets().len(), count);
     }
 }
 
 #[test]
-fn interleaved_destinations_still_leave_in_trains_and_in_order() {
+fn interleaved_destinations_are_batched_in_order() {
     let mut member = member();
     let mut sent: Vec<Vec<u8>> = Vec::new();
     for round in 0..10u16 {
         for host in 0..12u8 {
-            let mut packet = Plan {
+            let mut packet = PacketSpec {
                 id: round,
                 payload: vec![host; 64],
-                ..Plan::default()
+                ..PacketSpec::default()
             }
             .build();
             packet[19] = 2 + host;
@@ -103,16 +105,16 @@ fn interleaved_destinations_still_leave_in_trains_and_in_order() {
         }
     }
     member.outbound.flush(member.now, &mut member.wire);
-    let arrived = received(&member);
+    let arrived = decrypt_sent(&member);
     for host in 0..12 {
-        let of = |packets: &[Vec<u8>]| -> Vec<Vec<u8>> {
+        let for_host = |packets: &[Vec<u8>]| -> Vec<Vec<u8>> {
             packets
                 .iter()
                 .filter(|packet| packet[19] == 2 + host)
                 .cloned()
                 .collect()
         };
-        assert_eq!(of(&arrived), of(&sent), "host {host}");
+        assert_eq!(for_host(&arrived), for_host(&sent), "host {host}");
     }
     assert_eq!(arrived.len(), sent.len());
 
@@ -120,9 +122,9 @@ fn interleaved_destinations_still_leave_in_trains_and_in_order() {
     // burst.
     member.wire.bursts.clear();
     for at in 0..60u8 {
-        let mut packet = Plan {
+        let mut packet = PacketSpec {
             payload: vec![0; 64],
-            ..Plan::default()
+            ..PacketSpec::default()
         }
         .build();
         packet[19] = 2 + at % 6;
@@ -139,23 +141,23 @@ fn interleaved_destinations_still_leave_in_trains_and_in_order() {
 /// Checks that packets are sent in nearly the order of their counters, so that they stay within the
 /// receiver's replay window.
 #[test]
-fn no_packet_waits_while_thousands_are_sent() {
+fn pending_packet_is_flushed_during_bulk_transfer() {
     let mut member = member();
-    let lonely = {
-        let mut packet = Plan::default().build();
+    let single = {
+        let mut packet = PacketSpec::default().build();
         packet[19] = 99;
         packet
     };
-    let (virtio, busy) = super_packet(
-        &Plan {
+    let (virtio, bulk) = gso_packet(
+        &PacketSpec {
             tcp: true,
             payload: vec![0; 60_000],
-            ..Plan::default()
+            ..PacketSpec::default()
         },
         1000,
     );
-    for (virtio, packet) in std::iter::once((VirtioHeader::PLAIN, lonely))
-        .chain(std::iter::repeat_n((virtio, busy), 60))
+    for (virtio, packet) in std::iter::once((VirtioHeader::PLAIN, single))
+        .chain(std::iter::repeat_n((virtio, bulk), 60))
     {
         let mut read = virtio.write().to_vec();
         read.extend(packet);
@@ -175,13 +177,13 @@ fn no_packet_waits_while_thousands_are_sent() {
 
 // GET VPN row 7
 #[test]
-fn outer_addresses_service_and_hop_limit_are_those_of_the_inner_packet() {
+fn outer_header_copies_addresses_traffic_class_and_hop_limit() {
     let mut member = member();
     for class in [0x00, 0xb8, 0x01, 0x02, 0x03, 0xbb] {
         member.seal(
-            &Plan {
+            &PacketSpec {
                 class,
-                ..Plan::default()
+                ..PacketSpec::default()
             }
             .build(),
         );
@@ -195,29 +197,29 @@ fn outer_addresses_service_and_hop_limit_are_those_of_the_inner_packet() {
 }
 
 #[test]
-fn no_counter_repeats_over_swaps_of_the_data_plane() {
+fn ivs_are_unique_across_data_plane_updates() {
     let mut member = member();
     let mut seen = BTreeSet::new();
     for round in 0..50 {
         for length in 0..round % 7 {
             member.seal(
-                &Plan {
+                &PacketSpec {
                     payload: vec![0; length],
-                    ..Plan::default()
+                    ..PacketSpec::default()
                 }
                 .build(),
             );
         }
-        let (virtio, packet) = super_packet(
-            &Plan {
+        let (virtio, packet) = gso_packet(
+            &PacketSpec {
                 tcp: true,
                 payload: vec![0; 3000],
-                ..Plan::default()
+                ..PacketSpec::default()
             },
             500,
         );
         member.seal_with(virtio, &packet);
-        member.change(|_| {}); // Reinstall the same keys as new SA objects.
+        member.reinstall_sas(|_| {}); // Reinstall the same keys as new SA objects.
     }
     for packet in member.wire.packets() {
         assert!(seen.insert(packet[8..16].to_vec()), "an IV repeats");
@@ -226,8 +228,8 @@ fn no_counter_repeats_over_swaps_of_the_data_plane() {
 }
 
 #[test]
-fn drops_name_their_cause() {
-    let packet = Plan::default().build();
+fn drops_have_specific_reasons() {
+    let packet = PacketSpec::default().build();
     let case = |prepare: &dyn Fn(&mut Member), reason: DropReason| {
         let mut member = member();
         prepare(&mut member);
@@ -254,7 +256,7 @@ fn drops_name_their_cause() {
             );
             member.install();
         },
-        DropReason::PolicyClear,
+        DropReason::PolicyPlaintext,
     );
     case(
         &|member| {
@@ -262,7 +264,7 @@ fn drops_name_their_cause() {
             member.plane.local_bypass.push(selector(all, all));
             member.install();
         },
-        DropReason::PolicyClear,
+        DropReason::PolicyPlaintext,
     );
     case(
         &|member| {
@@ -272,20 +274,22 @@ fn drops_name_their_cause() {
         DropReason::ReceiveOnly,
     );
     case(
-        &|member| member.change(|sa| sa.sender_ids.clear()),
+        &|member| member.reinstall_sas(|sa| sa.sender_ids.clear()),
         DropReason::NoSecurityAssociation,
     );
     case(
         &|member| {
             member.plane.groups[0].pseudotime = None;
-            member.change(|sa| sa.anti_replay = AntiReplay::time(Duration::from_secs(1)));
+            member.reinstall_sas(|sa| {
+                sa.anti_replay = AntiReplay::with_time_window(Duration::from_secs(1))
+            });
         },
         DropReason::NoPseudotime,
     );
 }
 
 #[test]
-fn a_staged_key_is_used_from_its_activation_and_none_after_the_last_ends() {
+fn outbound_sa_follows_activation_and_expiry_times() {
     let mut member = member();
     let start = member.now;
     let second = Duration::from_secs(1);
@@ -296,7 +300,7 @@ fn a_staged_key_is_used_from_its_activation_and_none_after_the_last_ends() {
     staged.stop_sending_at = start + 20 * second;
     member.plane.associations = vec![Arc::new(staged), Arc::new(old)];
     member.install();
-    let packet = Plan::default().build();
+    let packet = PacketSpec::default().build();
     let mut spi_at = |after: Duration| {
         member.now = start + after;
         member.wire.bursts.clear();
@@ -320,16 +324,16 @@ fn a_staged_key_is_used_from_its_activation_and_none_after_the_last_ends() {
 }
 
 #[test]
-fn a_counter_that_ends_stops_the_sender() {
+fn exhausted_counter_drops_packets() {
     let mut member = member();
-    member.change(|sa| sa.sender_id_bits = 32);
+    member.reinstall_sas(|sa| sa.sender_id_bits = 32);
     // Reserve all but the last two values of the 32-bit counter.
-    let sa = member.installed.sealing(0, 1, Family::V4, member.now);
+    let sa = member.installed.outbound_sa(0, 1, Family::V4, member.now);
     let (_, counter) = sa.expect("an SA").sender(0).expect("a Sender-ID");
     counter
-        .reserve(usize::try_from(counter.left()).expect("64 bits") - 2)
+        .reserve(usize::try_from(counter.remaining()).expect("64 bits") - 2)
         .expect("counter is not exhausted");
-    let packet = Plan::default().build();
+    let packet = PacketSpec::default().build();
     assert_eq!(member.seal(&packet), Outcome::Sealed(1));
     assert_eq!(member.seal(&packet), Outcome::Sealed(1));
     for _ in 0..3 {
@@ -342,11 +346,11 @@ fn a_counter_that_ends_stops_the_sender() {
 
 // GET VPN row 129
 #[test]
-fn no_more_is_sealed_with_a_key_than_its_volume() {
+fn enforces_volume_limit() {
     let mut member = member();
-    let packet = Plan::default().build();
+    let packet = PacketSpec::default().build();
     let inner = packet.len() as u64;
-    member.change(|sa| sa.volume = Some(inner * 3 + inner / 2));
+    member.reinstall_sas(|sa| sa.byte_limit = Some(inner * 3 + inner / 2));
     for _ in 0..3 {
         assert_eq!(member.seal(&packet), Outcome::Sealed(1));
     }
@@ -359,16 +363,16 @@ fn no_more_is_sealed_with_a_key_than_its_volume() {
 }
 
 #[test]
-fn reports_to_multicast_routers_are_no_drops_unless_a_rule_is_about_them() {
+fn unmatched_igmp_and_mld_are_not_counted_as_drops() {
     let igmp = |protocol: u8| {
-        let mut packet = Plan::default().build();
+        let mut packet = PacketSpec::default().build();
         packet[9] = protocol;
         packet
     };
     let mld = |kind: u8| {
-        let mut packet = Plan {
+        let mut packet = PacketSpec {
             v6: true,
-            ..Plan::default()
+            ..PacketSpec::default()
         }
         .build();
         (packet[6], packet[40]) = (58, kind);
@@ -380,7 +384,7 @@ fn reports_to_multicast_routers_are_no_drops_unless_a_rule_is_about_them() {
     member.plane.groups[0].rules.clear();
     member.install();
     for report in [igmp(2), mld(130), mld(131), mld(132), mld(143)] {
-        assert_eq!(member.seal(&report), Outcome::Unheard);
+        assert_eq!(member.seal(&report), Outcome::Ignored);
     }
     let dropped = Outcome::Dropped(DropReason::NoPolicy);
     assert_eq!(member.seal(&igmp(89)), dropped, "OSPF counts as a drop");

@@ -37,7 +37,7 @@ fn select(translations: &mut Translations, frontend: &Frontend, ports: &[u16]) -
 }
 
 #[test]
-fn a_client_with_affinity_keeps_its_endpoint_while_others_come_and_go() {
+fn session_affinity_survives_changes_to_other_endpoints() {
     let sticky = Frontend {
         affinity: true,
         ..frontend()
@@ -71,7 +71,7 @@ fn endpoints_keep_their_index() {
 
 #[test]
 fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_the_node() {
-    let of = |name: &str| Frontend {
+    let in_namespace = |name: &str| Frontend {
         namespace: Some(name.to_owned()),
         ..frontend()
     };
@@ -80,8 +80,8 @@ fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_th
         ..frontend()
     };
     for (frontend, expected) in [
-        (of("shop"), Some(vec![1])),
-        (of("other"), None),
+        (in_namespace("shop"), Some(vec![1])),
+        (in_namespace("other"), None),
         (optional, None),
     ] {
         assert_eq!(

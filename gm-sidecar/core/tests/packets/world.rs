@@ -13,7 +13,10 @@ use gm_core::esp::Encapsulation;
 use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::sad::{Carrier, Inbound, Installed, Outbound, Outcome, Outer, Registry, Route, Sent};
+use gm_core::sad::{
+    CounterRegistry, Inbound, InstalledPlane, Outbound, Outcome, OuterHeader, PacketSink, Route,
+    SendOutcome,
+};
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
 
 use super::cipher::RustCrypto;
@@ -25,14 +28,14 @@ pub(crate) const LINK_MTU: u16 = 1500;
 pub(crate) struct Wire {
     pub(crate) bursts: Vec<(Route, Vec<u8>, usize)>,
     pub(crate) replies: Vec<Vec<u8>>,
-    pub(crate) answer: Option<Sent>,
+    pub(crate) send_outcome: Option<SendOutcome>,
 }
 
-impl Carrier for Wire {
-    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> Sent {
+impl PacketSink for Wire {
+    fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> SendOutcome {
         assert!(!burst.is_empty() && segment > 0);
         self.bursts.push((*route, burst.to_vec(), segment));
-        self.answer.unwrap_or(Sent::Yes)
+        self.send_outcome.unwrap_or(SendOutcome::Sent)
     }
 
     fn reply(&mut self, packet: &[u8]) {
@@ -53,8 +56,8 @@ impl Wire {
 pub(crate) struct Member {
     pub(crate) plane: DataPlane,
     pub(crate) link_mtu: u16,
-    pub(crate) registry: Registry,
-    pub(crate) installed: Installed,
+    pub(crate) registry: CounterRegistry,
+    pub(crate) installed: InstalledPlane,
     pub(crate) outbound: Outbound,
     pub(crate) inbound: Inbound,
     pub(crate) drops: Arc<DropCounters>,
@@ -78,7 +81,7 @@ pub(crate) fn selector(first: [IpAddr; 2], last: [IpAddr; 2]) -> Selector {
     }
 }
 
-pub(crate) fn everything() -> Vec<Rule> {
+pub(crate) fn protect_all_rules() -> Vec<Rule> {
     let all4 = [IpAddr::from([0; 4]), IpAddr::from([255; 4])];
     let all6 = [IpAddr::from([0; 16]), IpAddr::from([255; 16])];
     [all4, all6]
@@ -104,7 +107,7 @@ pub(crate) fn association(
         key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 bytes"),
         sender_id_bits: 24,
         sender_ids: vec![SenderId(sender)],
-        volume: None,
+        byte_limit: None,
         activate_at: now,
         stop_sending_at: now + hour,
         delete_at: now + hour,
@@ -121,8 +124,8 @@ impl Member {
             groups: vec![Group {
                 group_id: 1,
                 direction: Direction::Both,
-                other_list: None,
-                rules: everything(),
+                transition_rules: None,
+                rules: protect_all_rules(),
                 pseudotime: Some(Pseudotime {
                     at: now,
                     milliseconds: 1_000_000,
@@ -137,8 +140,8 @@ impl Member {
         let drops = Arc::new(DropCounters::default());
         let mut member = Self {
             plane,
-            registry: Registry::default(),
-            installed: Installed::empty(LINK_MTU),
+            registry: CounterRegistry::default(),
+            installed: InstalledPlane::empty(LINK_MTU),
             outbound: Outbound::new(Arc::clone(&drops), 1),
             inbound: Inbound::new(16),
             drops,
@@ -154,7 +157,7 @@ impl Member {
     /// Compiles and installs `self.plane`.
     pub(crate) fn install(&mut self) {
         self.generation += 1;
-        self.installed = Installed::new(
+        self.installed = InstalledPlane::new(
             &self.plane,
             self.generation,
             self.link_mtu,
@@ -165,7 +168,7 @@ impl Member {
     }
 
     /// Recreates the default SAs, applies `change` to each, and installs them.
-    pub(crate) fn change(&mut self, change: impl Fn(&mut SecurityAssociation)) {
+    pub(crate) fn reinstall_sas(&mut self, change: impl Fn(&mut SecurityAssociation)) {
         let (now, sender) = (
             self.now,
             self.plane.associations[0]
@@ -199,19 +202,23 @@ impl Member {
     }
 
     /// Processes an inbound ESP packet. Returns the inner packet or the drop reason.
-    pub(crate) fn open(&mut self, outer: &Outer, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
+    pub(crate) fn open(
+        &mut self,
+        outer: &OuterHeader,
+        packet: &[u8],
+    ) -> Result<Vec<u8>, DropReason> {
         let mut packet = packet.to_vec();
-        let place: Range<usize> = self
+        let range: Range<usize> = self
             .inbound
             .handle(&self.installed, self.now, outer, &mut packet)
-            .map_err(|refused| refused.reason)?;
-        Ok(packet[place].to_vec())
+            .map_err(|rejected| rejected.reason)?;
+        Ok(packet[range].to_vec())
     }
 }
 
 /// Returns the outer header that a receiver sees for a packet sent on `route`.
-pub(crate) fn outer(route: &Route) -> Outer {
-    Outer {
+pub(crate) fn outer_header(route: &Route) -> OuterHeader {
+    OuterHeader {
         source: route.source,
         destination: route.destination,
         traffic_class: route.traffic_class,

@@ -7,16 +7,12 @@ use std::os::unix::net::UnixStream;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
 /// Sends a one-byte tag with a file descriptor attached.
-pub(in crate::datapath) fn send_file(
-    to: &UnixStream,
-    octet: u8,
-    file: BorrowedFd<'_>,
-) -> io::Result<()> {
-    let files = [file.as_raw_fd()];
+pub(in crate::datapath) fn send_fd(to: &UnixStream, tag: u8, fd: BorrowedFd<'_>) -> io::Result<()> {
+    let fds = [fd.as_raw_fd()];
     sendmsg::<()>(
         to.as_raw_fd(),
-        &[IoSlice::new(&[octet])],
-        &[ControlMessage::ScmRights(&files)],
+        &[IoSlice::new(&[tag])],
+        &[ControlMessage::ScmRights(&fds)],
         MsgFlags::MSG_NOSIGNAL,
         None,
     )?;
@@ -24,22 +20,22 @@ pub(in crate::datapath) fn send_file(
 }
 
 /// Receives a one-byte tag and the attached file descriptor, if any.
-pub(in crate::datapath) fn receive_file(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
-    let (mut octet, mut room) = ([0], nix::cmsg_space!(RawFd));
-    let mut parts = [IoSliceMut::new(&mut octet)];
+pub(in crate::datapath) fn receive_fd(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+    let (mut tag, mut cmsg_buffer) = ([0], nix::cmsg_space!(RawFd));
+    let mut parts = [IoSliceMut::new(&mut tag)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let message = recvmsg::<()>(from.as_raw_fd(), &mut parts, Some(&mut room), flags)?;
+    let message = recvmsg::<()>(from.as_raw_fd(), &mut parts, Some(&mut cmsg_buffer), flags)?;
     if message.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let mut file = None;
+    let mut fd = None;
     for control in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(all) = control {
-            for one in all {
+        if let ControlMessageOwned::ScmRights(raw_fds) = control {
+            for raw_fd in raw_fds {
                 // SAFETY: the kernel has just created this descriptor, so it has no other owner.
-                file = Some(unsafe { OwnedFd::from_raw_fd(one) });
+                fd = Some(unsafe { OwnedFd::from_raw_fd(raw_fd) });
             }
         }
     }
-    Ok((octet[0], file))
+    Ok((tag[0], fd))
 }

@@ -14,21 +14,23 @@ use std::io;
 use std::mem::size_of;
 use std::os::fd::RawFd;
 
-pub(super) use descriptors::{receive_file, send_file};
-pub(super) use receive::{AT_ONCE, Received, receive, receive_ipv4_frames, receive_several};
+pub(super) use descriptors::{receive_fd, send_fd};
+pub(super) use receive::{
+    MAX_RECV_BATCH, RecvMeta, bind_ipv4_packet_socket, receive, receive_batch,
+};
 pub(crate) use send::send_ike;
-pub(super) use send::{Marks, send, send_each, send_frames};
+pub(super) use send::{SendOptions, send, send_each, send_frames};
 pub(crate) use source_multicast::join_source;
-pub(super) use tun::{bring_up, offload, open_tun, set_mtu};
+pub(super) use tun::{bring_up, enable_offloads, open_tun, set_mtu};
 
 /// Size of the control message buffer, in bytes. More than enough for two `pktinfo` structures and
 /// three integers.
-const CONTROL: usize = 256;
+const CMSG_BUFFER_LEN: usize = 256;
 
 /// Control message buffer, aligned for `cmsghdr` as the kernel requires.
 #[repr(C, align(8))]
-struct Control {
-    room: [u8; CONTROL],
+struct CmsgBuffer {
+    data: [u8; CMSG_BUFFER_LEN],
     used: usize,
 }
 
@@ -76,7 +78,7 @@ pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
 
 /// Builds a packet socket address for IPv4 over Ethernet from an interface index (0 for all) and a
 /// MAC address.
-pub(super) fn ethernet(interface: u32, address: [u8; 6]) -> libc::sockaddr_ll {
+pub(super) fn ethernet_sockaddr(interface: u32, address: [u8; 6]) -> libc::sockaddr_ll {
     let [a, b, c, d, e, f] = address;
     libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as _,

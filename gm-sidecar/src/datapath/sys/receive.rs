@@ -5,16 +5,16 @@ use std::mem::{size_of, size_of_val, zeroed};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
 
-use super::{CONTROL, Control, check, check_size, ethernet};
+use super::{CMSG_BUFFER_LEN, CmsgBuffer, check, check_size, ethernet_sockaddr};
 
 /// Metadata of a received datagram or GRO batch.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::datapath) struct Received {
+pub(in crate::datapath) struct RecvMeta {
     /// Bytes received.
     pub(in crate::datapath) length: usize,
     /// GRO segment size in bytes, or `length` for a single datagram. The last segment may be
     /// shorter.
-    pub(in crate::datapath) segment: usize,
+    pub(in crate::datapath) segment_size: usize,
     pub(in crate::datapath) source: SocketAddr,
     /// Destination address in the outer header.
     pub(in crate::datapath) destination: IpAddr,
@@ -25,32 +25,32 @@ pub(in crate::datapath) struct Received {
 
 /// Receives a datagram or GRO batch without blocking. Errors: Returns the OS error, which is
 /// `WouldBlock` if the socket is empty.
-pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
+pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Result<RecvMeta> {
     // SAFETY: all-zero bytes are valid for `sockaddr_storage` and `msghdr`.
     let (mut name, mut message): (libc::sockaddr_storage, libc::msghdr) =
         unsafe { (zeroed(), zeroed()) };
-    let mut control = Control {
-        room: [0; CONTROL],
-        used: CONTROL,
+    let mut control = CmsgBuffer {
+        data: [0; CMSG_BUFFER_LEN],
+        used: CMSG_BUFFER_LEN,
     };
-    let mut part = libc::iovec {
+    let mut iov = libc::iovec {
         iov_base: buffer.as_mut_ptr().cast(),
         iov_len: buffer.len(),
     };
     message.msg_name = (&raw mut name).cast();
     message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-    message.msg_iov = &raw mut part;
+    message.msg_iov = &raw mut iov;
     message.msg_iovlen = 1;
-    message.msg_control = control.room.as_mut_ptr().cast();
+    message.msg_control = control.data.as_mut_ptr().cast();
     message.msg_controllen = control.used;
     // SAFETY: all buffers that `message` points to outlive the call and have the stated lengths.
     let length =
         check_size(unsafe { libc::recvmsg(socket, &raw mut message, libc::MSG_DONTWAIT) })?;
     let source = socket_address(&name)
         .ok_or_else(|| io::Error::other("recvmsg returned no source address"))?;
-    let mut received = Received {
+    let mut received = RecvMeta {
         length,
-        segment: length,
+        segment_size: length,
         source,
         destination: unspecified_like(source.ip()),
         traffic_class: 0,
@@ -80,7 +80,7 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
                 }
                 (libc::SOL_UDP, libc::UDP_GRO) => {
                     let segment: libc::c_int = std::ptr::read_unaligned(data.cast());
-                    received.segment = usize::try_from(segment)
+                    received.segment_size = usize::try_from(segment)
                         .unwrap_or(length)
                         .clamp(1, length.max(1));
                 }
@@ -93,11 +93,11 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
 }
 
 /// Maximum number of packets per `recvmmsg` call.
-pub(in crate::datapath) const AT_ONCE: usize = 64;
+pub(in crate::datapath) const MAX_RECV_BATCH: usize = 64;
 
 /// Binds a packet socket so that it receives IPv4 packets from all interfaces.
-pub(in crate::datapath) fn receive_ipv4_frames(socket: RawFd) -> io::Result<()> {
-    let address = ethernet(0, [0; 6]);
+pub(in crate::datapath) fn bind_ipv4_packet_socket(socket: RawFd) -> io::Result<()> {
+    let address = ethernet_sockaddr(0, [0; 6]);
     // SAFETY: `address` outlives the call, and the length passed is its size.
     check(unsafe {
         libc::bind(
@@ -112,25 +112,27 @@ pub(in crate::datapath) fn receive_ipv4_frames(socket: RawFd) -> io::Result<()> 
 /// Receives pending packets from a packet socket, each into its own `slot_len`-byte slot of
 /// `buffer`. Returns the packet lengths, with 0 for a truncated packet. Errors: Returns the OS
 /// error, which is `WouldBlock` if the socket is empty.
-pub(in crate::datapath) fn receive_several<'a>(
+pub(in crate::datapath) fn receive_batch<'a>(
     socket: RawFd,
     buffer: &mut [u8],
-    most: usize,
+    slot_len: usize,
     lengths: &'a mut [usize],
 ) -> io::Result<&'a [usize]> {
     // SAFETY: all-zero bytes are valid for `iovec` and `mmsghdr`.
-    let (mut parts, mut messages): ([libc::iovec; AT_ONCE], [libc::mmsghdr; AT_ONCE]) =
-        unsafe { (zeroed(), zeroed()) };
+    let (mut iovs, mut messages): (
+        [libc::iovec; MAX_RECV_BATCH],
+        [libc::mmsghdr; MAX_RECV_BATCH],
+    ) = unsafe { (zeroed(), zeroed()) };
     let mut count = 0;
-    for ((room, part), message) in buffer
-        .chunks_exact_mut(most)
+    for ((slot, iov), message) in buffer
+        .chunks_exact_mut(slot_len)
         .take(lengths.len())
-        .zip(&mut parts)
+        .zip(&mut iovs)
         .zip(&mut messages)
     {
-        part.iov_base = room.as_mut_ptr().cast();
-        part.iov_len = room.len();
-        message.msg_hdr.msg_iov = part;
+        iov.iov_base = slot.as_mut_ptr().cast();
+        iov.iov_len = slot.len();
+        message.msg_hdr.msg_iov = iov;
         message.msg_hdr.msg_iovlen = 1;
         count += 1;
     }

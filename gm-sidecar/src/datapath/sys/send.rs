@@ -5,22 +5,22 @@ use std::mem::{size_of, zeroed};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 
-use gm_core::ip::header::IPV4_HEADER;
-use gm_core::sad::MOST_SEGMENTS;
+use gm_core::ip::header::IPV4_HEADER_LEN;
+use gm_core::sad::MAX_SEGMENTS;
 
-use super::{CONTROL, Control, check_size};
+use super::{CMSG_BUFFER_LEN, CmsgBuffer, check_size};
 
 /// Hop limit of IKE messages, equal to the kernel's default.
 const IKE_HOP_LIMIT: u8 = 64;
 
 /// Outer header fields and other per-send options, passed to the kernel as control messages.
 #[derive(Clone, Copy)]
-pub(in crate::datapath) struct Marks {
+pub(in crate::datapath) struct SendOptions {
     pub(in crate::datapath) source: IpAddr,
     pub(in crate::datapath) traffic_class: u8,
     pub(in crate::datapath) hop_limit: u8,
     /// GSO segment size in bytes, or `None` for a single datagram.
-    pub(in crate::datapath) segment: Option<u16>,
+    pub(in crate::datapath) segment_size: Option<u16>,
     /// Interface index for multicast, or 0 to use the routing table.
     pub(in crate::datapath) interface: u32,
 }
@@ -29,13 +29,13 @@ pub(in crate::datapath) struct Marks {
 pub(in crate::datapath) fn send(
     socket: RawFd,
     to: SocketAddr,
-    marks: &Marks,
-    octets: &[u8],
+    options: &SendOptions,
+    bytes: &[u8],
 ) -> io::Result<()> {
     let address = socket2::SockAddr::from(to);
-    let mut control = Control::of(marks);
-    let mut part = part(octets);
-    let message = outgoing(&address, &mut control, &mut part);
+    let mut control = CmsgBuffer::from_options(options);
+    let mut iov = to_iovec(bytes);
+    let message = build_msghdr(&address, &mut control, &mut iov);
     // SAFETY: name, iovec and control data outlive the call and have the lengths given; the kernel
     // only reads them.
     check_size(unsafe { libc::sendmsg(socket, &raw const message, libc::MSG_NOSIGNAL) }).map(drop)
@@ -49,14 +49,14 @@ pub(crate) fn send_ike(
     to: SocketAddr,
     message: &[u8],
 ) -> io::Result<()> {
-    let marks = Marks {
+    let options = SendOptions {
         source,
         traffic_class: 0,
         hop_limit: IKE_HOP_LIMIT,
-        segment: None,
+        segment_size: None,
         interface: 0,
     };
-    send(socket, to, &marks, message)
+    send(socket, to, &options, message)
 }
 
 /// Splits `burst` into datagrams of `segment_size` bytes (the last may be shorter) and sends them
@@ -65,26 +65,26 @@ pub(crate) fn send_ike(
 pub(in crate::datapath) fn send_each(
     socket: RawFd,
     to: SocketAddr,
-    marks: &Marks,
+    options: &SendOptions,
     burst: &[u8],
-    segment: usize,
+    segment_size: usize,
 ) -> io::Result<()> {
     let address = socket2::SockAddr::from(to);
-    let mut control = Control::of(&Marks {
-        segment: None,
-        ..*marks
+    let mut control = CmsgBuffer::from_options(&SendOptions {
+        segment_size: None,
+        ..*options
     });
-    for some in burst.chunks(segment.max(1) * MOST_SEGMENTS) {
-        let mut parts = [part(&[]); MOST_SEGMENTS];
-        let count = some.len().div_ceil(segment.max(1));
-        let mut messages = no_messages();
-        for ((message, part_of), packet) in messages
+    for chunk in burst.chunks(segment_size.max(1) * MAX_SEGMENTS) {
+        let mut iovs = [to_iovec(&[]); MAX_SEGMENTS];
+        let count = chunk.len().div_ceil(segment_size.max(1));
+        let mut messages = zeroed_messages();
+        for ((message, iov), packet) in messages
             .iter_mut()
-            .zip(&mut parts)
-            .zip(some.chunks(segment.max(1)))
+            .zip(&mut iovs)
+            .zip(chunk.chunks(segment_size.max(1)))
         {
-            *part_of = part(packet);
-            message.msg_hdr = outgoing(&address, &mut control, part_of);
+            *iov = to_iovec(packet);
+            message.msg_hdr = build_msghdr(&address, &mut control, iov);
         }
         // SAFETY: each message points to the shared address and control buffer and to its own
         // iovec, all of which outlive the call.
@@ -101,41 +101,41 @@ pub(in crate::datapath) fn send_frames(
     socket: RawFd,
     to: &libc::sockaddr_ll,
     burst: &[u8],
-    segment: usize,
-    header: impl Fn(usize) -> [u8; IPV4_HEADER],
+    segment_size: usize,
+    header: impl Fn(usize) -> [u8; IPV4_HEADER_LEN],
 ) -> usize {
-    let mut gone = 0;
-    for some in burst.chunks(segment.max(1) * MOST_SEGMENTS) {
-        let mut headers = [[0; IPV4_HEADER]; MOST_SEGMENTS];
-        let mut parts = [[part(&[]); 2]; MOST_SEGMENTS];
-        let count = some.len().div_ceil(segment.max(1));
-        let mut messages = no_messages();
-        for (((message, parts), head), packet) in messages
+    let mut sent_bytes = 0;
+    for chunk in burst.chunks(segment_size.max(1) * MAX_SEGMENTS) {
+        let mut headers = [[0; IPV4_HEADER_LEN]; MAX_SEGMENTS];
+        let mut iovs = [[to_iovec(&[]); 2]; MAX_SEGMENTS];
+        let count = chunk.len().div_ceil(segment_size.max(1));
+        let mut messages = zeroed_messages();
+        for (((message, iovs), head), packet) in messages
             .iter_mut()
-            .zip(&mut parts)
+            .zip(&mut iovs)
             .zip(&mut headers)
-            .zip(some.chunks(segment.max(1)))
+            .zip(chunk.chunks(segment_size.max(1)))
         {
             *head = header(packet.len());
-            *parts = [part(head), part(packet)];
+            *iovs = [to_iovec(head), to_iovec(packet)];
             message.msg_hdr.msg_name = std::ptr::from_ref(to).cast_mut().cast();
             message.msg_hdr.msg_namelen = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-            message.msg_hdr.msg_iov = parts.as_mut_ptr();
-            message.msg_hdr.msg_iovlen = parts.len() as _;
+            message.msg_hdr.msg_iov = iovs.as_mut_ptr();
+            message.msg_hdr.msg_iovlen = iovs.len() as _;
         }
         // SAFETY: each message points to `to` and to its own iovecs, which point to its header and
         // packet. All of these outlive the call.
-        let (sent, ended) =
+        let (sent, result) =
             unsafe { send_all(socket, messages.get_mut(..count).unwrap_or_default()) };
-        gone += some.len().min(sent * segment);
-        if ended.is_err() {
+        sent_bytes += chunk.len().min(sent * segment_size);
+        if result.is_err() {
             break;
         }
     }
-    gone
+    sent_bytes
 }
 
-fn no_messages() -> [libc::mmsghdr; MOST_SEGMENTS] {
+fn zeroed_messages() -> [libc::mmsghdr; MAX_SEGMENTS] {
     // SAFETY: all-zero bytes are valid for `mmsghdr`.
     unsafe { zeroed() }
 }
@@ -145,8 +145,8 @@ fn no_messages() -> [libc::mmsghdr; MOST_SEGMENTS] {
 /// # Safety
 /// All pointers in `messages` must be valid.
 unsafe fn send_all(socket: RawFd, messages: &mut [libc::mmsghdr]) -> (usize, io::Result<()>) {
-    let mut gone = 0;
-    while let Some(rest) = messages.get_mut(gone..)
+    let mut total_sent = 0;
+    while let Some(rest) = messages.get_mut(total_sent..)
         && !rest.is_empty()
     {
         // SAFETY: the caller guarantees that the messages' pointers are valid. The kernel only
@@ -160,47 +160,47 @@ unsafe fn send_all(socket: RawFd, messages: &mut [libc::mmsghdr]) -> (usize, io:
             )
         };
         match usize::try_from(sent) {
-            Ok(sent) => gone += sent.max(1),
-            Err(_) => return (gone, Err(io::Error::last_os_error())),
+            Ok(sent) => total_sent += sent.max(1),
+            Err(_) => return (total_sent, Err(io::Error::last_os_error())),
         }
     }
-    (gone, Ok(()))
+    (total_sent, Ok(()))
 }
 
-fn part(octets: &[u8]) -> libc::iovec {
+fn to_iovec(bytes: &[u8]) -> libc::iovec {
     libc::iovec {
-        iov_base: octets.as_ptr().cast_mut().cast(),
-        iov_len: octets.len(),
+        iov_base: bytes.as_ptr().cast_mut().cast(),
+        iov_len: bytes.len(),
     }
 }
 
 /// Builds a `msghdr` that points to the arguments, which must outlive its use.
-fn outgoing(
+fn build_msghdr(
     address: &socket2::SockAddr,
-    control: &mut Control,
-    part: &mut libc::iovec,
+    control: &mut CmsgBuffer,
+    iov: &mut libc::iovec,
 ) -> libc::msghdr {
     // SAFETY: all-zero bytes are valid for `msghdr`.
     let mut message: libc::msghdr = unsafe { zeroed() };
     message.msg_name = address.as_ptr().cast_mut().cast();
     message.msg_namelen = address.len();
-    message.msg_iov = part;
+    message.msg_iov = iov;
     message.msg_iovlen = 1;
-    message.msg_control = control.room.as_mut_ptr().cast();
+    message.msg_control = control.data.as_mut_ptr().cast();
     message.msg_controllen = control.used;
     message
 }
 
-impl Control {
+impl CmsgBuffer {
     /// Encodes `options` as control messages.
-    fn of(marks: &Marks) -> Self {
+    fn from_options(options: &SendOptions) -> Self {
         let mut control = Self {
-            room: [0; CONTROL],
+            data: [0; CMSG_BUFFER_LEN],
             used: 0,
         };
-        let class = libc::c_int::from(marks.traffic_class);
-        let hops = libc::c_int::from(marks.hop_limit.max(1));
-        match marks.source {
+        let class = libc::c_int::from(options.traffic_class);
+        let hops = libc::c_int::from(options.hop_limit.max(1));
+        match options.source {
             IpAddr::V4(source) => {
                 let source = libc::in_addr {
                     s_addr: u32::from_ne_bytes(source.octets()),
@@ -209,7 +209,7 @@ impl Control {
                     libc::IPPROTO_IP,
                     libc::IP_PKTINFO,
                     &libc::in_pktinfo {
-                        ipi_ifindex: marks.interface.cast_signed(),
+                        ipi_ifindex: options.interface.cast_signed(),
                         ipi_spec_dst: source,
                         ipi_addr: libc::in_addr { s_addr: 0 },
                     },
@@ -226,15 +226,15 @@ impl Control {
                     libc::IPV6_PKTINFO,
                     &libc::in6_pktinfo {
                         ipi6_addr: source,
-                        ipi6_ifindex: marks.interface,
+                        ipi6_ifindex: options.interface,
                     },
                 );
                 control.push(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, &class);
                 control.push(libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT, &hops);
             }
         }
-        if let Some(segment) = marks.segment {
-            control.push(libc::SOL_UDP, libc::UDP_SEGMENT, &segment);
+        if let Some(segment_size) = options.segment_size {
+            control.push(libc::SOL_UDP, libc::UDP_SEGMENT, &segment_size);
         }
         control
     }
@@ -250,14 +250,14 @@ impl Control {
             )
         };
         assert!(
-            self.used + space <= CONTROL,
+            self.used + space <= CMSG_BUFFER_LEN,
             "control message buffer is too small"
         );
         // SAFETY: the assertion above keeps the header and the value that follows it within the
         // buffer. The header is aligned because the buffer is aligned and `CMSG_SPACE` rounds
         // `used` up.
         unsafe {
-            let header: *mut libc::cmsghdr = self.room.as_mut_ptr().byte_add(self.used).cast();
+            let header: *mut libc::cmsghdr = self.data.as_mut_ptr().byte_add(self.used).cast();
             (*header).cmsg_level = level;
             (*header).cmsg_type = kind;
             (*header).cmsg_len = length as _;

@@ -19,8 +19,8 @@ pub(crate) fn join_source(
 ) -> io::Result<()> {
     let request = libc::group_source_req {
         gsr_interface: interface,
-        gsr_group: storage(group),
-        gsr_source: storage(source),
+        gsr_group: to_sockaddr_storage(group),
+        gsr_source: to_sockaddr_storage(source),
     };
     let level = match group {
         IpAddr::V4(_) => libc::IPPROTO_IP,
@@ -39,7 +39,7 @@ pub(crate) fn join_source(
     check(result).map(drop)
 }
 
-fn storage(address: IpAddr) -> libc::sockaddr_storage {
+fn to_sockaddr_storage(address: IpAddr) -> libc::sockaddr_storage {
     let mut storage = SockAddr::from(SocketAddr::new(address, 0)).as_storage();
     // SAFETY: socket2's storage type wraps a `sockaddr_storage`.
     unsafe { *storage.view_as() }

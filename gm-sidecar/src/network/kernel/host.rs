@@ -9,56 +9,60 @@ use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 
 use super::routing::{destination_of, table_of};
-use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, refused};
+use super::{
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, ip_address, to_network_error,
+};
 use crate::network::NetworkError;
-use crate::network::egress_map::{Way, Ways};
-use crate::network::interface_address::own_end;
+use crate::network::egress_map::{EgressMap, EgressRoute};
+use crate::network::interface_address::local_address;
 use crate::network::routing_plan::{
-    Host, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, without_protected,
+    HostNetwork, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, subtract_protected,
 };
 
-impl Kernel {
+impl RtnetlinkClient {
     /// Reads the host's addresses and main routing table, classified by whether they use the
     /// protected `interfaces`. Also returns the number of our installed routes.
-    pub(in crate::network) async fn host(
+    pub(in crate::network) async fn read_host(
         &self,
         interfaces: &[String],
-    ) -> Result<(Host, usize), NetworkError> {
+    ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.indices_of(interfaces).await?;
-        let found = collect(self.handle.address().get().execute(), "show addresses").await?;
+        let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
         let (addresses, other_addresses) = found
             .iter()
-            .filter_map(|found| Some((found.header.index, own_end(found)?)))
+            .filter_map(|found| Some((found.header.index, local_address(found)?)))
             .partition::<Vec<_>, _>(|(index, address)| {
                 indices.contains(index) && !is_link_local(*address)
             });
-        let alone =
+        let without_indices =
             |known: Vec<(u32, IpAddr)>| known.into_iter().map(|(_, address)| address).collect();
-        let (mut ways, mut ours) = (Vec::<Way>::new(), 0);
+        let (mut egress_routes, mut ours) = (Vec::<EgressRoute>::new(), 0);
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self.routes(family).await? {
-                ours += usize::from(route.header.protocol == PROTOCOL);
+                ours += usize::from(route.header.protocol == ROUTE_PROTOCOL);
                 if table_of(&route) == MAIN_TABLE {
-                    ways.extend(way(&route, &indices));
+                    egress_routes.extend(classify_route(&route, &indices));
                 }
             }
         }
         // Skip default routes, which do not locate a specific network.
-        let networks = |elsewhere: bool| -> Vec<_> {
-            let leading_there = ways.iter().filter(|way| way.elsewhere == elsewhere);
-            let networks = leading_there.map(|way| way.network);
+        let networks = |unprotected: bool| -> Vec<_> {
+            let matching = egress_routes
+                .iter()
+                .filter(|egress| egress.unprotected == unprotected);
+            let networks = matching.map(|egress| egress.network);
             networks.filter(|it| it.prefix_len() != 0).collect()
         };
-        let mut elsewhere = without_protected(&networks(true), &networks(false));
-        elsewhere.sort_unstable();
-        elsewhere.dedup();
-        let host = Host {
-            addresses: alone(addresses),
-            other_addresses: alone(other_addresses),
-            elsewhere,
-            has_protected_route: ways.iter().any(|way| !way.elsewhere),
-            ways: Ways::new(ways),
-            ..Host::default()
+        let mut unprotected = subtract_protected(&networks(true), &networks(false));
+        unprotected.sort_unstable();
+        unprotected.dedup();
+        let host = HostNetwork {
+            addresses: without_indices(addresses),
+            other_addresses: without_indices(other_addresses),
+            unprotected_networks: unprotected,
+            has_protected_route: egress_routes.iter().any(|egress| !egress.unprotected),
+            egress: EgressMap::new(egress_routes),
+            ..HostNetwork::default()
         };
         Ok((host, ours))
     }
@@ -69,16 +73,17 @@ impl Kernel {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let all = self.routes(family).await?;
             let main = all.iter().filter(|route| table_of(route) == MAIN_TABLE);
-            routes.extend(main.filter_map(copy));
+            routes.extend(main.filter_map(convert_route));
         }
         routes.sort_by_key(|(metric, _)| *metric);
         Ok(routes.into_iter().map(|(_, route)| route).collect())
     }
 
     /// Returns the indices of the interfaces that have an address other than a link-local one.
-    pub(in crate::network) async fn addressed(&self) -> Result<Vec<u32>, NetworkError> {
-        let mut found = collect(self.handle.address().get().execute(), "show addresses").await?;
-        found.retain(|found| own_end(found).is_some_and(|address| !is_link_local(address)));
+    pub(in crate::network) async fn addressed_interfaces(&self) -> Result<Vec<u32>, NetworkError> {
+        let mut found =
+            collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+        found.retain(|found| local_address(found).is_some_and(|address| !is_link_local(address)));
         Ok(found.iter().map(|found| found.header.index).collect())
     }
 
@@ -88,28 +93,28 @@ impl Kernel {
         interface: &str,
     ) -> Result<Vec<AddressMessage>, NetworkError> {
         let index = self.index_of(interface).await?;
-        let question = self.handle.address().get().set_link_index_filter(index);
-        collect(question.execute(), "show addresses").await
+        let request = self.handle.address().get().set_link_index_filter(index);
+        collect_dump(request.execute(), "show addresses").await
     }
 
-    pub(in crate::network) async fn source_towards(
+    pub(in crate::network) async fn source_address_for(
         &self,
         remote: IpAddr,
         mark: u32,
     ) -> Result<IpAddr, NetworkError> {
         let action = || format!("find a route to {remote}");
-        let mut question = RouteMessageBuilder::<IpAddr>::new().mark(mark);
+        let mut request = RouteMessageBuilder::<IpAddr>::new().mark(mark);
         let length = if remote.is_ipv4() { 32 } else { 128 };
-        question = question
+        request = request
             .destination_prefix(remote, length)
-            .map_err(|error| NetworkError::Refused {
+            .map_err(|error| NetworkError::Rejected {
                 action: action(),
                 cause: error.to_string(),
             })?;
-        let mut answer = std::pin::pin!(self.handle.route().get(question.build()).execute());
-        let route = match answer.next().await {
+        let mut response = std::pin::pin!(self.handle.route().get(request.build()).execute());
+        let route = match response.next().await {
             Some(Ok(route)) => route,
-            Some(Err(error)) => return Err(refused(action(), &error)),
+            Some(Err(error)) => return Err(to_network_error(action(), &error)),
             None => RouteMessage::default(),
         };
         let source = route
@@ -119,7 +124,7 @@ impl Kernel {
                 RouteAttribute::PrefSource(address) => ip_address(address),
                 _ => None,
             });
-        source.ok_or_else(|| NetworkError::Refused {
+        source.ok_or_else(|| NetworkError::Rejected {
             action: action(),
             cause: "the route has no source address".to_owned(),
         })
@@ -128,7 +133,7 @@ impl Kernel {
 
 /// Classifies a unicast route by its egress interface. A multipath route is unprotected only if
 /// none of its next hops uses a protected interface.
-fn way(route: &RouteMessage, protected: &[u32]) -> Option<Way> {
+fn classify_route(route: &RouteMessage, protected: &[u32]) -> Option<EgressRoute> {
     let mut devices = Vec::new();
     let mut metric = 0;
     for attribute in &route.attributes {
@@ -141,21 +146,21 @@ fn way(route: &RouteMessage, protected: &[u32]) -> Option<Way> {
             _ => {}
         }
     }
-    let leads_out = route.header.kind == RouteType::Unicast && !devices.is_empty();
-    if !leads_out || devices.contains(&LOOPBACK) {
+    let has_egress = route.header.kind == RouteType::Unicast && !devices.is_empty();
+    if !has_egress || devices.contains(&LOOPBACK_INDEX) {
         return None;
     }
     let network = destination_of(route)?;
-    (!is_link_local(network.addr())).then(|| Way {
+    (!is_link_local(network.addr())).then(|| EgressRoute {
         network,
         metric,
-        elsewhere: !devices.iter().any(|device| protected.contains(device)),
+        unprotected: !devices.iter().any(|device| protected.contains(device)),
     })
 }
 
 /// Converts a kernel route and returns it with its metric. A route without a single plain next hop
 /// becomes a `throw` route.
-fn copy(route: &RouteMessage) -> Option<(u32, Route)> {
+fn convert_route(route: &RouteMessage) -> Option<(u32, Route)> {
     let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
     let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);
     let (mut metric, mut is_simple) = (0, route.header.kind == RouteType::Unicast);
@@ -181,7 +186,7 @@ fn copy(route: &RouteMessage) -> Option<(u32, Route)> {
             gateway,
             mtu,
         }),
-        None => RouteKind::NextRule,
+        None => RouteKind::Throw,
     };
     let route = Route {
         table: MAIN_TABLE,

@@ -8,7 +8,7 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{Kernel, collect, number, refused, settle};
+use super::{RtnetlinkClient, check_result, collect_dump, errno, to_network_error};
 use crate::network::NetworkError;
 use crate::network::link_attributes::{kind, name};
 
@@ -16,7 +16,7 @@ use crate::network::link_attributes::{kind, name};
 const IFLA_INET_CONF: u16 = 1;
 const DEVCONF_RP_FILTER: u16 = 8;
 
-impl Kernel {
+impl RtnetlinkClient {
     pub(in crate::network) async fn index_of(&self, interface: &str) -> Result<u32, NetworkError> {
         Ok(self.link(interface).await?.header.index)
     }
@@ -45,7 +45,7 @@ impl Kernel {
     }
 
     /// Returns whether the interface supports multicast (`IFF_MULTICAST`, netdevice(7)).
-    pub(in crate::network) async fn carries_multicast(
+    pub(in crate::network) async fn supports_multicast(
         &self,
         interface: &str,
     ) -> Result<bool, NetworkError> {
@@ -55,19 +55,19 @@ impl Kernel {
 
     /// Returns whether this host could forward packets, which requires two interfaces that are up
     /// besides loopback and `tun`.
-    pub(in crate::network) async fn joins_networks(&self, tun: &str) -> Result<bool, NetworkError> {
+    pub(in crate::network) async fn is_multihomed(&self, tun: &str) -> Result<bool, NetworkError> {
         let links = self.links().await?;
-        let leads_out = |link: &&LinkMessage| {
+        let is_external = |link: &&LinkMessage| {
             let flags = link.header.flags;
             flags.contains(LinkFlags::Up)
                 && !flags.contains(LinkFlags::Loopback)
                 && name(link) != Some(tun)
         };
-        Ok(links.iter().filter(leads_out).nth(1).is_some())
+        Ok(links.iter().filter(is_external).nth(1).is_some())
     }
 
     pub(in crate::network) async fn links(&self) -> Result<Vec<LinkMessage>, NetworkError> {
-        collect(self.handle.link().get().execute(), "show interfaces").await
+        collect_dump(self.handle.link().get().execute(), "show interfaces").await
     }
 
     async fn link(&self, interface: &str) -> Result<LinkMessage, NetworkError> {
@@ -75,9 +75,10 @@ impl Kernel {
         let mut links = std::pin::pin!(request.execute());
         match links.next().await {
             Some(Ok(link)) => Ok(link),
-            Some(Err(error)) if number(&error) != Some(ENODEV) => {
-                Err(refused(format!("show interface {interface}"), &error))
-            }
+            Some(Err(error)) if errno(&error) != Some(ENODEV) => Err(to_network_error(
+                format!("show interface {interface}"),
+                &error,
+            )),
             Some(Err(_)) | None => Err(NetworkError::NoInterface(interface.to_owned())),
         }
     }
@@ -86,25 +87,25 @@ impl Kernel {
     /// the device no longer exists.
     pub(in crate::network) async fn bring_up(&self, device: u32) -> Result<bool, NetworkError> {
         let message = LinkUnspec::new_with_index(device).up().build();
-        let set = self.handle.link().set(message).execute().await;
-        if let Err(error) = &set
-            && number(error) == Some(ENODEV)
+        let result = self.handle.link().set(message).execute().await;
+        if let Err(error) = &result
+            && errno(error) == Some(ENODEV)
         {
             return Ok(false);
         }
-        settle(set, &[], || format!("bring up device {device}")).map(|()| true)
+        check_result(result, &[], || format!("bring up device {device}")).map(|()| true)
     }
 
     /// Sets the device's maximum GSO size, in bytes.
-    pub(in crate::network) async fn set_largest_segmentation(
+    pub(in crate::network) async fn set_gso_max_size(
         &self,
         device: u32,
-        octets: u32,
+        bytes: u32,
     ) -> Result<(), NetworkError> {
         let mut message = LinkUnspec::new_with_index(device).build();
-        message.attributes.push(LinkAttribute::GsoMaxSize(octets));
-        let set = self.handle.link().set(message).execute().await;
-        settle(set, &[], || {
+        message.attributes.push(LinkAttribute::GsoMaxSize(bytes));
+        let result = self.handle.link().set(message).execute().await;
+        check_result(result, &[], || {
             format!("limit segmentation offload of device {device}")
         })
     }
@@ -112,20 +113,20 @@ impl Kernel {
     /// Sets the IPv4 reverse-path filter mode (`rp_filter`) of `device`.
     ///
     /// Uses netlink, which works even if `/proc/sys` is read-only.
-    pub(in crate::network) async fn set_reverse_path_check(
+    pub(in crate::network) async fn set_rp_filter(
         &self,
         device: u32,
         value: i32,
     ) -> Result<(), NetworkError> {
-        let switch = DefaultNla::new(DEVCONF_RP_FILTER, value.to_ne_bytes().to_vec());
-        let mut nested = vec![0; switch.buffer_len()];
-        switch.emit(&mut nested);
-        let switches = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF | NLA_F_NESTED, nested));
+        let setting = DefaultNla::new(DEVCONF_RP_FILTER, value.to_ne_bytes().to_vec());
+        let mut nested = vec![0; setting.buffer_len()];
+        setting.emit(&mut nested);
+        let settings = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF | NLA_F_NESTED, nested));
         let mut message = LinkUnspec::new_with_index(device).build();
-        let of_families = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![switches])]);
-        message.attributes.push(of_families);
-        let set = self.handle.link().set(message).execute().await;
-        settle(set, &[], || {
+        let af_spec = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![settings])]);
+        message.attributes.push(af_spec);
+        let result = self.handle.link().set(message).execute().await;
+        check_result(result, &[], || {
             format!("relax the reverse-path check of device {device}")
         })
     }
@@ -141,7 +142,7 @@ impl Kernel {
             return Ok(());
         }
         let deleted = self.handle.link().del(link.header.index).execute().await;
-        settle(deleted, &[ENODEV, ENOENT], || {
+        check_result(deleted, &[ENODEV, ENOENT], || {
             format!("delete device {name}")
         })
     }

@@ -6,11 +6,11 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 
 use super::routing::table_of;
-use super::{Kernel, ip_address};
+use super::{RtnetlinkClient, ip_address};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
 
-impl Kernel {
+impl RtnetlinkClient {
     /// Returns the distinct next hops of the main table. Omits link-local addresses, because no
     /// connections originate from them.
     pub(in crate::network) async fn next_hops(&self) -> Result<Vec<IpAddr>, NetworkError> {
@@ -33,14 +33,14 @@ fn gateways(route: &RouteMessage) -> Vec<IpAddr> {
         RouteAttribute::Gateway(address) => ip_address(address),
         _ => None,
     };
-    let several = route
+    let multipath = route
         .attributes
         .iter()
         .flat_map(|attribute| match attribute {
             RouteAttribute::MultiPath(hops) => hops.as_slice(),
             _ => &[],
         });
-    let of_several = several.flat_map(|hop| hop.attributes.iter().filter_map(gateway));
+    let multipath_gateways = multipath.flat_map(|hop| hop.attributes.iter().filter_map(gateway));
     let own = route.attributes.iter().filter_map(gateway);
-    own.chain(of_several).collect()
+    own.chain(multipath_gateways).collect()
 }

@@ -13,17 +13,19 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
-use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, settle};
+use super::{
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, check_result, collect_dump, ip_address,
+};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{Route, RouteKind, Rule};
 
 /// Preference of the rule for the main table.
-const MAIN_RULE: u32 = 32_766;
+const MAIN_RULE_PREFERENCE: u32 = 32_766;
 /// Metric of fallback routes, which apply only if the network has no other route. Higher than the
 /// kernel's IPv6 default of 1024.
-const LAST_RESORT: u32 = 9000;
+const FALLBACK_METRIC: u32 = 9000;
 
-impl Kernel {
+impl RtnetlinkClient {
     pub(in crate::network) async fn add_rule(
         &self,
         rule: &Rule,
@@ -31,7 +33,7 @@ impl Kernel {
     ) -> Result<(), NetworkError> {
         let mut request = self.handle.rule().add();
         *request.message_mut() = rule_message(rule, preference);
-        settle(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
+        check_result(request.execute().await, &[EEXIST, EAFNOSUPPORT], || {
             format!("add routing rule {preference}")
         })
     }
@@ -42,7 +44,7 @@ impl Kernel {
         preference: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.rule().del(rule_message(rule, preference));
-        settle(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
+        check_result(request.execute().await, &[ENOENT, EAFNOSUPPORT], || {
             format!("delete routing rule {preference}")
         })
     }
@@ -55,7 +57,7 @@ impl Kernel {
         let request = self.handle.route().add(route_message(route, tun)).replace();
         let (destination, table) = (route.destination, route.table);
         let action = || format!("add a route to {destination} in table {table}");
-        settle(request.execute().await, &[EAFNOSUPPORT], action)
+        check_result(request.execute().await, &[EAFNOSUPPORT], action)
     }
 
     pub(in crate::network) async fn delete_route(
@@ -67,23 +69,23 @@ impl Kernel {
         let (destination, table) = (route.destination, route.table);
         let action = || format!("delete the route to {destination} in table {table}");
         let deleted = request.execute().await;
-        settle(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
+        check_result(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
     /// Removes all rules and routes with our protocol number, and all routes in `table` and
     /// `table + 1`.
-    pub(in crate::network) async fn remove_ours(&self, table: u32) -> Result<(), NetworkError> {
+    pub(in crate::network) async fn remove_owned(&self, table: u32) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
-            let of_ours = table_of(route) == table || table_of(route) == table + 1;
-            route.header.protocol == PROTOCOL || of_ours
+            let in_our_tables = table_of(route) == table || table_of(route) == table + 1;
+            route.header.protocol == ROUTE_PROTOCOL || in_our_tables
         })
         .await
     }
 
     /// Removes the leftovers of a failed update: our rules outside `preferences`, and our routes
     /// that are not in `routes`.
-    pub(in crate::network) async fn remove_others(
+    pub(in crate::network) async fn remove_owned_except(
         &self,
         preferences: &Range<u32>,
         routes: &[Route],
@@ -92,7 +94,7 @@ impl Kernel {
             .await?;
         self.remove_routes(|found| {
             let (table, destination) = (table_of(found), destination_of(found));
-            found.header.protocol == PROTOCOL
+            found.header.protocol == ROUTE_PROTOCOL
                 && !routes
                     .iter()
                     .any(|route| route.table == table && Some(route.destination) == destination)
@@ -100,25 +102,33 @@ impl Kernel {
         .await
     }
 
-    async fn remove_rules(&self, goes: impl Fn(&RuleMessage) -> bool) -> Result<(), NetworkError> {
+    async fn remove_rules(
+        &self,
+        should_remove: impl Fn(&RuleMessage) -> bool,
+    ) -> Result<(), NetworkError> {
         // Delete in reverse order, because the first rules keep our own packets out of the TUN
         // device.
         let rules = self.rules().await?.into_iter().rev().filter(is_ours);
-        for rule in rules.filter(goes) {
+        for rule in rules.filter(should_remove) {
             let deleted = self.handle.rule().del(rule).execute().await;
-            settle(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
+            check_result(deleted, &[ENOENT], || "delete a routing rule".to_owned())?;
         }
         Ok(())
     }
 
     async fn remove_routes(
         &self,
-        goes: impl Fn(&RouteMessage) -> bool,
+        should_remove: impl Fn(&RouteMessage) -> bool,
     ) -> Result<(), NetworkError> {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            for route in self.routes(family).await?.into_iter().filter(&goes) {
+            for route in self
+                .routes(family)
+                .await?
+                .into_iter()
+                .filter(&should_remove)
+            {
                 let deleted = self.handle.route().del(route).execute().await;
-                settle(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
+                check_result(deleted, &[ESRCH, ENODEV], || "delete a route".to_owned())?;
             }
         }
         Ok(())
@@ -131,7 +141,7 @@ impl Kernel {
         preference: u32,
     ) -> Result<(usize, bool), NetworkError> {
         let (ours, others): (Vec<_>, Vec<_>) = self.rules().await?.into_iter().partition(is_ours);
-        let later = preference..MAIN_RULE;
+        let later = preference..MAIN_RULE_PREFERENCE;
         let has_later = others.iter().any(|rule| has_preference(rule, &later));
         Ok((ours.len(), has_later))
     }
@@ -139,7 +149,9 @@ impl Kernel {
     async fn rules(&self) -> Result<Vec<RuleMessage>, NetworkError> {
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
-            rules.extend(collect(self.handle.rule().get(version).execute(), "show rules").await?);
+            rules.extend(
+                collect_dump(self.handle.rule().get(version).execute(), "show rules").await?,
+            );
         }
         Ok(rules)
     }
@@ -148,9 +160,9 @@ impl Kernel {
         &self,
         family: AddressFamily,
     ) -> Result<Vec<RouteMessage>, NetworkError> {
-        let mut question = RouteMessage::default();
-        question.header.address_family = family;
-        let found = collect(self.handle.route().get(question).execute(), "show routes").await;
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let found = collect_dump(self.handle.route().get(request).execute(), "show routes").await;
         let mut routes = found?;
         // Ignore cloned routes, which are transient per-destination cache entries.
         routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
@@ -160,7 +172,8 @@ impl Kernel {
 
 /// Returns whether `rule` has our routing protocol number.
 fn is_ours(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
+    rule.attributes
+        .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
 }
 
 fn has_preference(rule: &RuleMessage, range: &Range<u32>) -> bool {
@@ -177,18 +190,18 @@ fn rule_message(rule: &Rule, preference: u32) -> RuleMessage {
     };
     let attributes = &mut message.attributes;
     attributes.push(RuleAttribute::Priority(preference));
-    message.header.action = match rule.onward {
+    message.header.action = match rule.goto_offset {
         None => {
             attributes.push(RuleAttribute::Table(rule.table));
             RuleAction::ToTable
         }
         Some(0) => RuleAction::Nop,
-        Some(places) => {
-            attributes.push(RuleAttribute::Goto(preference.saturating_add(places)));
+        Some(offset) => {
+            attributes.push(RuleAttribute::Goto(preference.saturating_add(offset)));
             RuleAction::Goto
         }
     };
-    attributes.push(RuleAttribute::Protocol(PROTOCOL));
+    attributes.push(RuleAttribute::Protocol(ROUTE_PROTOCOL));
     attributes.extend(rule.mark.map(RuleAttribute::FwMark));
     attributes.extend(rule.input_interface.clone().map(RuleAttribute::Iifname));
     let protocol = rule.protocol.map(IpProtocol::from);
@@ -217,16 +230,16 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
         IpNet::V4(_) => AddressFamily::Inet,
         IpNet::V6(_) => AddressFamily::Inet6,
     };
-    message.header.protocol = PROTOCOL;
+    message.header.protocol = ROUTE_PROTOCOL;
     message.header.destination_prefix_length = route.destination.prefix_len();
     let (kind, scope, device) = match route.kind {
         // Use universe scope. With link scope, the kernel would resolve other routes' next hops
         // through this route and send their traffic into the TUN device.
         RouteKind::Tunnel => (RouteType::Unicast, RouteScope::Universe, Some(tun)),
         RouteKind::TunnelMulticast => (RouteType::Multicast, RouteScope::Universe, Some(tun)),
-        RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK)),
-        RouteKind::NextRule => (RouteType::Throw, RouteScope::Universe, None),
-        RouteKind::Refused => (RouteType::Prohibit, RouteScope::Universe, None),
+        RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK_INDEX)),
+        RouteKind::Throw => (RouteType::Throw, RouteScope::Universe, None),
+        RouteKind::Prohibit => (RouteType::Prohibit, RouteScope::Universe, None),
         RouteKind::Via(hop) => {
             if let Some(gateway) = hop.gateway {
                 // Set `onlink`, because the route to the gateway may be added later.
@@ -245,8 +258,8 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
     message.header.kind = kind;
     message.header.scope = scope;
     let attributes = &mut message.attributes;
-    if route.kind == RouteKind::Refused {
-        attributes.push(RouteAttribute::Priority(LAST_RESORT));
+    if route.kind == RouteKind::Prohibit {
+        attributes.push(RouteAttribute::Priority(FALLBACK_METRIC));
     }
     attributes.push(RouteAttribute::Table(route.table));
     attributes.extend(device.map(RouteAttribute::Oif));
@@ -261,7 +274,7 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
 
 /// Returns the destination prefix of `route`.
 pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
-    let named = route
+    let explicit = route
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
@@ -269,7 +282,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
             _ => None,
         });
     // A default route has no destination attribute.
-    let address = named.or(match route.header.address_family {
+    let address = explicit.or(match route.header.address_family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),
         AddressFamily::Inet6 => Some(Ipv6Addr::UNSPECIFIED.into()),
         _ => None,
@@ -278,12 +291,12 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
 }
 
 pub(super) fn table_of(route: &RouteMessage) -> u32 {
-    let named = route
+    let explicit = route
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
             RouteAttribute::Table(table) => Some(*table),
             _ => None,
         });
-    named.unwrap_or(u32::from(route.header.table))
+    explicit.unwrap_or(u32::from(route.header.table))
 }

@@ -11,26 +11,27 @@ use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
 use super::{
-    Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule, entry_rules, everything, sources,
+    HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule, default_prefix,
+    entry_rules, rule_sources,
 };
 
 /// IPv4 multicast range (RFC 5771 §3), exempt from fail-close routing. Applications join groups on
 /// the interface that the route selects, and the join must still be valid once the policy arrives.
 /// IPv6 needs no exemption, because its multicast routes precede all rules.
-const MULTICAST: &str = "224.0.0.0/4";
+const IPV4_MULTICAST: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
     /// Adds a fallback `prohibit` route for each route into the TUN device.
-    pub(in crate::network) fn refusing_without_device(mut self) -> Self {
-        let refused = |route: &Route| {
+    pub(in crate::network) fn with_prohibit_fallbacks(mut self) -> Self {
+        let prohibit = |route: &Route| {
             (route.kind == RouteKind::Tunnel).then(|| Route {
-                kind: RouteKind::Refused,
+                kind: RouteKind::Prohibit,
                 preferred_source: None,
                 ..route.clone()
             })
         };
-        let refused: Vec<Route> = self.routes.iter().filter_map(refused).collect();
-        self.routes.extend(refused);
+        let prohibit: Vec<Route> = self.routes.iter().filter_map(prohibit).collect();
+        self.routes.extend(prohibit);
         self
     }
 }
@@ -39,8 +40,8 @@ impl RoutingPlan {
 /// into the TUN device.
 pub(super) fn rules(
     plan: &TrafficPlan,
-    names: &Names,
-    host: &Host,
+    names: &RoutingParams,
+    host: &HostNetwork,
     family: Family,
     exactly: bool,
 ) -> Vec<Rule> {
@@ -48,16 +49,18 @@ pub(super) fn rules(
     if closed.is_empty() {
         return Vec::new();
     }
-    let clear = plan.allow_clear.iter();
+    let clear = plan.allow_plaintext.iter();
     let mut rules: Vec<Rule> = clear
         .filter(|selector| selector.family() == family)
-        .flat_map(|selector| entry_rules(selector, MAIN_TABLE, &sources(selector, host, exactly)))
+        .flat_map(|selector| {
+            entry_rules(selector, MAIN_TABLE, &rule_sources(selector, host, exactly))
+        })
         .collect();
     let to = |network: IpNet, table| Rule {
         destination: (network.prefix_len() != 0).then_some(network),
         ..Rule::new(family, table)
     };
-    if let (Family::V4, Ok(multicast)) = (family, MULTICAST.parse()) {
+    if let (Family::V4, Ok(multicast)) = (family, IPV4_MULTICAST.parse()) {
         rules.push(to(multicast, MAIN_TABLE));
     }
     rules.extend(closed.into_iter().map(|network| to(network, names.table)));
@@ -65,14 +68,19 @@ pub(super) fn rules(
 }
 
 /// Adds the routes that the fail-close rules need.
-pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &Names, host: &Host) {
+pub(super) fn add_routes(
+    wanted: &mut RoutingPlan,
+    plan: &TrafficPlan,
+    names: &RoutingParams,
+    host: &HostNetwork,
+) {
     if !plan.closed {
         return;
     }
     for family in [Family::V4, Family::V6] {
         for network in destinations(host, family) {
-            let all = family.addresses();
-            let selector = Selector::between(all, AddressRange::network(network));
+            let all = family.address_range();
+            let selector = Selector::between(all, AddressRange::from_network(network));
             wanted.add_tunnel_routes(&selector, names, host);
         }
     }
@@ -80,12 +88,13 @@ pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &N
 
 /// Returns the networks routed through protected interfaces. Returns none if third-party rules
 /// follow ours, because those rules could route packets differently.
-fn destinations(host: &Host, family: Family) -> Vec<IpNet> {
+fn destinations(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();
     }
-    let ways = host.ways.inside(everything(family));
-    ways.filter(|(_, elsewhere)| !elsewhere)
+    let prefixes = host.egress.classify(default_prefix(family));
+    prefixes
+        .filter(|(_, unprotected)| !unprotected)
         .map(|(network, _)| network)
         .collect()
 }

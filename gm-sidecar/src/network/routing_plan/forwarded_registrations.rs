@@ -9,21 +9,21 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 
 use super::transit::ESP_IN_UDP_PORT;
-use super::{Host, MAIN_TABLE, Names, Rule};
+use super::{HostNetwork, MAIN_TABLE, RoutingParams, Rule};
 
 /// Returns the rules that forward registrations. They must precede the rules that intercept transit
 /// ESP.
-pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host) -> Vec<Rule> {
+pub(super) fn rules(plan: &TrafficPlan, names: &RoutingParams, host: &HostNetwork) -> Vec<Rule> {
     let mut rules = Vec::new();
     for entry in &plan.entries {
         let answers = &entry.selector;
         let named = entry.origin == Origin::Local
-            && entry.treatment == Treatment::Clear
+            && entry.treatment == Treatment::Plaintext
             && answers.protocol == Some(UDP)
             && answers.source_ports != ANY_PORT
             && answers.source_ports.contains(&ESP_IN_UDP_PORT)
             && !answers.source.is_any()
-            && host.forwards.contains(&answers.family());
+            && host.forwarding_families.contains(&answers.family());
         if !named {
             continue;
         }
@@ -51,19 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_hands_registrations_on_to_the_key_server_that_its_own_list_names() {
-        let any = Family::V4.addresses();
-        let key_server = AddressRange::network("172.20.0.2/32".parse().expect("a network"));
+    fn gateway_forwards_registrations_to_bypassed_key_server() {
+        let any = Family::V4.address_range();
+        let key_server = AddressRange::from_network("172.20.0.2/32".parse().expect("a network"));
         let entry = |origin, source, source_ports| PlanEntry {
             origin,
-            treatment: Treatment::Clear,
+            treatment: Treatment::Plaintext,
             selector: Selector {
                 protocol: Some(UDP),
                 source_ports,
                 ..Selector::between(source, any)
             },
         };
-        let names = Names {
+        let params = RoutingParams {
             mark: 0x47,
             table: 7848,
             tun: "getvpn0".to_owned(),
@@ -74,13 +74,13 @@ mod tests {
                 entries: vec![entry],
                 ..TrafficPlan::default()
             };
-            let host = Host {
-                forwards,
-                ..Host::default()
+            let host = HostNetwork {
+                forwarding_families: forwards,
+                ..HostNetwork::default()
             };
-            rules(&plan, &names, &host)
+            rules(&plan, &params, &host)
         };
-        let wanted = Rule {
+        let expected = Rule {
             input_interface: Some("eth0".to_owned()),
             destination: Some("172.20.0.2/32".parse().expect("a network")),
             protocol: Some(UDP),
@@ -88,7 +88,7 @@ mod tests {
             ..Rule::new(Family::V4, MAIN_TABLE)
         };
         let named = entry(Origin::Local, key_server, 4500..=4500);
-        assert_eq!(found(named.clone(), vec![Family::V4]), [wanted]);
+        assert_eq!(found(named.clone(), vec![Family::V4]), [expected]);
         assert_eq!(found(named, Vec::new()), [], "forwarding is disabled");
         for other in [
             entry(Origin::Local, key_server, 848..=848),

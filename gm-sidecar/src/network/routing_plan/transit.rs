@@ -6,24 +6,29 @@ use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
 use ipnet::IpNet;
 
-use super::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};
+use super::{HostNetwork, MAIN_TABLE, Route, RouteKind, RoutingParams, RoutingPlan, Rule};
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
 
 /// Returns the routing rules for ESP that arrives on protected interfaces.
-pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host, family: Family) -> Vec<Rule> {
-    let any = plan.closed || !destinations(plan, family).is_empty();
-    if !any || !host.forwards.contains(&family) {
+pub(super) fn rules(
+    plan: &TrafficPlan,
+    params: &RoutingParams,
+    host: &HostNetwork,
+    family: Family,
+) -> Vec<Rule> {
+    let is_needed = plan.closed || !destinations(plan, family).is_empty();
+    if !is_needed || !host.forwarding_families.contains(&family) {
         return Vec::new();
     }
-    let forms = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
+    let encapsulations = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
     // ESP that is not for hosts behind this gateway uses the main table, so that it is not
     // encrypted twice.
-    let tables = [names.transit_table(), MAIN_TABLE];
+    let tables = [params.transit_table(), MAIN_TABLE];
     let mut rules = Vec::new();
-    for interface in &names.interfaces {
-        for (protocol, port) in forms {
+    for interface in &params.interfaces {
+        for (protocol, port) in encapsulations {
             rules.extend(tables.map(|table| Rule {
                 input_interface: Some(interface.clone()),
                 protocol: Some(protocol),
@@ -36,19 +41,24 @@ pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host, family: Fami
 }
 
 /// Adds local routes that intercept ESP for the protected networks behind this gateway.
-pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &Names, host: &Host) {
-    for &family in &host.forwards {
+pub(super) fn add_routes(
+    desired: &mut RoutingPlan,
+    plan: &TrafficPlan,
+    params: &RoutingParams,
+    host: &HostNetwork,
+) {
+    for &family in &host.forwarding_families {
         for network in destinations(plan, family) {
-            let parts = host.ways.inside(network);
-            wanted
+            let parts = host.egress.classify(network);
+            desired
                 .routes
                 .extend(parts.map(|(destination, behind)| Route {
-                    table: names.transit_table(),
+                    table: params.transit_table(),
                     destination,
                     kind: if behind {
                         RouteKind::Local
                     } else {
-                        RouteKind::NextRule
+                        RouteKind::Throw
                     },
                     preferred_source: None,
                 }));
@@ -60,7 +70,7 @@ fn destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let mut networks: Vec<IpNet> = plan
         .protected()
         .map(|selector| selector.destination)
-        .filter(|range| Family::of(range.start()) == family)
+        .filter(|range| Family::from_address(range.start()) == family)
         .flat_map(|range| range.networks())
         .collect();
     networks.sort_unstable();

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::*;
 use crate::config::FailureMode;
 use crate::control;
-use crate::pod::{Trust, mock_operator};
+use crate::pod::{OperatorTrust, mock_operator};
 
 fn report(last_failure: Option<&str>) -> Report {
     Report {
@@ -31,30 +31,39 @@ fn origin(name: &str) -> GroupOrigin {
 }
 
 #[test]
-fn a_refused_certificate_is_renewed_but_not_again_and_again() {
-    let refused = report(Some("AuthenticationFailed"));
-    assert!(renewal_helps(&refused, REFUSED_AGE));
-    assert!(!renewal_helps(&refused, REFUSED_AGE / 2));
-    assert!(!renewal_helps(&report(Some("NoAnswer")), REFUSED_AGE));
-    assert!(!renewal_helps(&report(None), REFUSED_AGE));
+fn renews_rejected_certificate_only_after_minimum_age() {
+    let rejected = report(Some("AuthenticationFailed"));
+    assert!(should_renew_early(&rejected, MIN_AGE_FOR_EARLY_RENEWAL));
+    assert!(!should_renew_early(
+        &rejected,
+        MIN_AGE_FOR_EARLY_RENEWAL / 2
+    ));
+    assert!(!should_renew_early(
+        &report(Some("NoAnswer")),
+        MIN_AGE_FOR_EARLY_RENEWAL
+    ));
+    assert!(!should_renew_early(
+        &report(None),
+        MIN_AGE_FOR_EARLY_RENEWAL
+    ));
 }
 
 /// Creates an `Enrolment` that keeps all its files in `home`.
 fn enrolment(home: &Path) -> Enrolment {
-    let surroundings = Surroundings {
+    let pod_env = PodEnvironment {
         was_running: false,
         name: "web-0".to_owned(),
         namespace: "wan".to_owned(),
         interfaces: vec!["eth0".to_owned()],
         failure_mode: FailureMode::FailClosed,
-        operator: Trust::default(),
-        enrolment: home.to_owned(),
-        state: home.to_owned(),
+        operator_trust: OperatorTrust::default(),
+        enrolment_dir: home.to_owned(),
+        state_dir: home.to_owned(),
         on_node: None,
     };
-    let operator = Operator::new(home, 0, Trust::default());
+    let operator = OperatorClient::new(home, 0, OperatorTrust::default());
     Enrolment::new(
-        surroundings,
+        pod_env,
         operator,
         Tables::default(),
         LatestReport::default(),
@@ -63,8 +72,8 @@ fn enrolment(home: &Path) -> Enrolment {
 }
 
 /// Returns a watch response whose configuration uses a pre-shared key in `home`.
-fn answer(home: &Path) -> WatchAnswer {
-    WatchAnswer {
+fn watch_response(home: &Path) -> WatchResponse {
+    WatchResponse {
         feed: None,
         revision: "1".to_owned(),
         configuration: json!({
@@ -83,41 +92,41 @@ fn answer(home: &Path) -> WatchAnswer {
 }
 
 /// Replaces the pre-shared key file by renaming, as the kubelet does.
-fn mount(home: &Path, octet: &str) {
-    std::fs::write(home.join("new"), octet.repeat(32)).expect("written");
+fn replace_key(home: &Path, byte: &str) {
+    std::fs::write(home.join("new"), byte.repeat(32)).expect("written");
     std::fs::rename(home.join("new"), home.join("key")).expect("replaced");
 }
 
 #[test]
-fn a_replaced_pre_shared_key_is_taken_although_the_configuration_is_the_same() {
+fn reloads_replaced_pre_shared_key_without_config_change() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let home = directory.path();
-    let (mut enrolment, answer) = (enrolment(home), answer(home));
-    mount(home, "0b");
-    assert!(!enrolment.lacks_certificate(&answer));
-    let mut further = answer.clone();
+    let (mut enrolment, response) = (enrolment(home), watch_response(home));
+    replace_key(home, "0b");
+    assert!(!enrolment.lacks_certificate(&response));
+    let mut with_new_group = response.clone();
     let group = json!({ "authentication": { "certificate": { "chainFile": "data/chain.pem" } } });
-    further.configuration["groups"] = json!([answer.configuration["groups"][0], group]);
-    assert!(enrolment.lacks_certificate(&further));
-    let first = enrolment.understand(&answer).expect("valid");
+    with_new_group.configuration["groups"] = json!([response.configuration["groups"][0], group]);
+    assert!(enrolment.lacks_certificate(&with_new_group));
+    let first = enrolment.apply_response(&response).expect("valid");
     assert!(
-        first.made_anew.is_empty(),
+        first.recreated_groups.is_empty(),
         "a group seen for the first time is not recreated"
     );
-    let mut again = answer.clone();
-    for (origins, renewed) in [
+    let mut again = response.clone();
+    for (origins, recreated) in [
         (vec![], vec![]),
         (vec![origin("first")], vec![]),
         (vec![origin("second")], vec![7]),
         (vec![origin("second")], vec![]),
     ] {
         again.origins = origins;
-        let update = enrolment.understand(&again).expect("valid");
-        assert_eq!(update.made_anew, renewed, "{:?}", again.origins);
+        let update = enrolment.apply_response(&again).expect("valid");
+        assert_eq!(update.recreated_groups, recreated, "{:?}", again.origins);
     }
-    assert!(enrolment.replaced().is_none(), "nothing changed");
-    mount(home, "0c");
-    let update = enrolment.replaced().expect("another key");
+    assert!(enrolment.reload_credentials().is_none(), "nothing changed");
+    replace_key(home, "0c");
+    let update = enrolment.reload_credentials().expect("another key");
     let Credentials::PreSharedKey(key) = &update.settings[0].credentials else {
         panic!("expected a pre-shared key");
     };
@@ -125,38 +134,38 @@ fn a_replaced_pre_shared_key_is_taken_although_the_configuration_is_the_same() {
 }
 
 #[test]
-fn no_configuration_opens_what_the_pod_was_made_to_keep_closed() {
+fn config_cannot_weaken_protection_set_at_pod_creation() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let home = directory.path();
-    let (mut enrolment, mut answer) = (enrolment(home), answer(home));
-    mount(home, "0b");
-    answer.configuration["failureMode"] = json!("FailOpen");
-    answer.configuration["interfaces"] = json!(["net1"]);
-    let config = enrolment.understand(&answer).expect("valid").config;
+    let (mut enrolment, mut response) = (enrolment(home), watch_response(home));
+    replace_key(home, "0b");
+    response.configuration["failureMode"] = json!("FailOpen");
+    response.configuration["interfaces"] = json!(["net1"]);
+    let config = enrolment.apply_response(&response).expect("valid").config;
     assert_eq!(config.failure_mode, FailureMode::FailClosed);
     assert_eq!(config.interfaces, ["net1", "eth0"]);
     // A pod created with `FailOpen` may switch between both failure modes.
-    enrolment.surroundings.failure_mode = FailureMode::FailOpen;
-    let config = enrolment.understand(&answer).expect("valid").config;
+    enrolment.pod_env.failure_mode = FailureMode::FailOpen;
+    let config = enrolment.apply_response(&response).expect("valid").config;
     assert_eq!(config.failure_mode, FailureMode::FailOpen);
 }
 
 #[tokio::test]
-async fn whoever_answers_at_once_that_nothing_is_new_is_not_asked_again_at_once() {
+async fn rate_limits_requests_after_immediate_empty_response() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    let (asked, mut questions) = mpsc::unbounded_channel();
+    let (sender, mut requests) = mpsc::unbounded_channel();
     let router = Router::new().fallback(async move || {
-        let heard = asked.send(runtime::clock::now());
-        heard.map_or(StatusCode::GONE, |()| StatusCode::NO_CONTENT)
+        let sent = sender.send(runtime::clock::now());
+        sent.map_or(StatusCode::GONE, |()| StatusCode::NO_CONTENT)
     });
     mock_operator::start(directory.path(), router).await;
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
     let (updates, _feed) = mpsc::channel(1);
-    let follower = tokio::spawn(enrolment.follow(updates));
-    let first = questions.recv().await.expect("first request");
-    let second = questions.recv().await.expect("second request");
+    let follower = tokio::spawn(enrolment.watch(updates));
+    let first = requests.recv().await.expect("first request");
+    let second = requests.recv().await.expect("second request");
     follower.abort();
     // Allow some slack, because the interval starts before the first request reaches the server.
-    assert!(second.duration_since(first) >= LEAST_PERIOD / 2);
+    assert!(second.duration_since(first) >= MIN_REQUEST_INTERVAL / 2);
 }

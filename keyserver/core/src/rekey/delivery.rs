@@ -19,10 +19,10 @@ use crds::policy::{RekeyPolicy, RekeyTransport};
 use crate::state::group::Group;
 use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
-use queue::{Step, Waiting};
+use queue::{DeliveryStep, RecipientQueue};
 
 /// Delay before the next batch is sent while the previous batch is unacknowledged.
-const BATCH_PAUSE: Duration = Duration::from_millis(50);
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a rekey transmission: one member or the multicast group.
 pub enum Recipient<'a> {
@@ -32,37 +32,37 @@ pub enum Recipient<'a> {
 
 /// Delivery state of one group's outstanding rekeys.
 #[derive(Debug, Default)]
-pub struct Delivery {
-    rekeys: Vec<OneRekey>,
-    batch_began: Option<Instant>,
+pub struct RekeyDelivery {
+    rekeys: Vec<PendingRekey>,
+    batch_started_at: Option<Instant>,
     sent_in_batch: u32,
     due: Option<Instant>,
 }
 
 /// The result of a finished rekey delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finished {
+pub struct DeliveryReport {
     pub number: u64,
     /// Registration IDs of members that support acknowledgements but sent none. Some of these
     /// members may have re-registered since.
-    pub silent: Vec<u64>,
+    pub unacknowledged: Vec<u64>,
 }
 
 #[derive(Debug)]
-struct OneRekey {
+struct PendingRekey {
     number: u64,
-    mode: Mode,
+    mode: DeliveryMode,
     acknowledged: u32,
-    silent: Vec<u64>,
+    unacknowledged: Vec<u64>,
 }
 
 #[derive(Debug)]
-enum Mode {
-    Unicast(Waiting),
+enum DeliveryMode {
+    Unicast(RecipientQueue),
     Multicast { copies_left: u32, due: Instant },
 }
 
-impl Delivery {
+impl RekeyDelivery {
     /// Starts delivering a rekey.
     pub fn begin(&mut self, now: Instant, sent: &SentRekey, group: &Group) {
         if self.rekeys.iter().any(|rekey| rekey.number == sent.number) {
@@ -70,24 +70,25 @@ impl Delivery {
         }
         let mode = match sent.transport {
             RekeyTransport::Unicast => {
-                let mut waiting = Waiting::default();
-                for member in group.members.iter().filter(|it| sent.addresses(it)) {
+                let mut queue = RecipientQueue::default();
+                for member in group.members.iter().filter(|it| sent.has_recipient(it)) {
                     let id = member.registration_id;
-                    let held = member.acknowledges && self.rekeys.iter().any(|it| it.waits_for(id));
-                    waiting.add(id, held);
+                    let blocked =
+                        member.acknowledges && self.rekeys.iter().any(|it| it.is_pending_for(id));
+                    queue.insert(id, blocked);
                 }
-                Mode::Unicast(waiting)
+                DeliveryMode::Unicast(queue)
             }
-            RekeyTransport::Multicast { .. } => Mode::Multicast {
+            RekeyTransport::Multicast { .. } => DeliveryMode::Multicast {
                 copies_left: 1 + u32::from(group.policy.rekey.retransmit_attempts),
                 due: now,
             },
         };
-        self.rekeys.push(OneRekey {
+        self.rekeys.push(PendingRekey {
             number: sent.number,
             mode,
             acknowledged: 0,
-            silent: Vec::new(),
+            unacknowledged: Vec::new(),
         });
         self.due = Some(now);
     }
@@ -104,7 +105,7 @@ impl Delivery {
 
     /// Returns how many members have acknowledged rekey `number`, or `None` if that rekey is not
     /// being delivered.
-    pub fn acknowledged(&self, number: u64) -> Option<u32> {
+    pub fn acknowledged_count(&self, number: u64) -> Option<u32> {
         self.rekeys
             .iter()
             .find(|rekey| rekey.number == number)
@@ -123,32 +124,32 @@ impl Delivery {
             return false;
         };
         let rekey = &mut self.rekeys[index];
-        let news = match &mut rekey.mode {
-            Mode::Unicast(waiting) => waiting.remove(registration_id),
-            Mode::Multicast { .. } => true,
+        let is_new = match &mut rekey.mode {
+            DeliveryMode::Unicast(queue) => queue.remove(registration_id),
+            DeliveryMode::Multicast { .. } => true,
         };
-        if news {
+        if is_new {
             rekey.acknowledged += 1;
-            self.release(index, registration_id);
+            self.unblock_next_rekey(index, registration_id);
             self.sent_in_batch = self.sent_in_batch.saturating_sub(1);
             self.due = Some(now);
         }
-        news
+        is_new
     }
 
     /// Stops waiting for the old registration of a member that re-registered. Rekeys whose
     /// acknowledgement was already overdue count as missed.
-    pub fn handle_replaced(&mut self, now: Instant, registration_id: u64) {
+    pub fn handle_reregistration(&mut self, now: Instant, registration_id: u64) {
         let mut missed = false;
         for rekey in &mut self.rekeys {
-            let Mode::Unicast(waiting) = &mut rekey.mode else {
+            let DeliveryMode::Unicast(queue) = &mut rekey.mode else {
                 continue;
             };
             // Later rekeys are queued behind the first overdue rekey, so they count as missed too.
-            missed |= waiting.is_late(registration_id);
-            if waiting.remove(registration_id) {
+            missed |= queue.is_ack_overdue(registration_id);
+            if queue.remove(registration_id) {
                 if missed {
-                    rekey.silent.push(registration_id);
+                    rekey.unacknowledged.push(registration_id);
                 }
                 self.due = Some(now);
             }
@@ -161,40 +162,42 @@ impl Delivery {
         now: Instant,
         group: &Group,
         send: &mut dyn FnMut(Recipient<'_>, &SentRekey),
-    ) -> Vec<Finished> {
+    ) -> Vec<DeliveryReport> {
         if self.due.is_none_or(|due| due > now) {
             return Vec::new();
         }
         if self
-            .batch_began
-            .is_none_or(|began| now.saturating_duration_since(began) >= BATCH_PAUSE)
+            .batch_started_at
+            .is_none_or(|began| now.saturating_duration_since(began) >= BATCH_INTERVAL)
         {
-            self.batch_began = Some(now);
+            self.batch_started_at = Some(now);
             self.sent_in_batch = 0;
         }
         for index in 0..self.rekeys.len() {
             let number = self.rekeys[index].number;
-            let gone = match group.sent.get(number).filter(|sent| !sent.delivered) {
-                Some(sent) => self.send_one(now, index, sent, group, send),
+            let removed = match group.sent.get(number).filter(|sent| !sent.delivered) {
+                Some(sent) => self.send_due(now, index, sent, group, send),
                 // The rekey was dropped in favour of newer rekeys, or another primary finished
                 // delivering it.
                 None => self.rekeys[index].abandon(),
             };
-            gone.into_iter().for_each(|id| self.release(index, id));
+            removed
+                .into_iter()
+                .for_each(|id| self.unblock_next_rekey(index, id));
         }
         let mut finished = Vec::new();
         self.rekeys.retain_mut(|rekey| {
-            let over = match &rekey.mode {
-                Mode::Unicast(waiting) => waiting.is_empty(),
-                Mode::Multicast { copies_left, .. } => *copies_left == 0,
+            let is_finished = match &rekey.mode {
+                DeliveryMode::Unicast(queue) => queue.is_empty(),
+                DeliveryMode::Multicast { copies_left, .. } => *copies_left == 0,
             };
-            if over {
-                finished.push(Finished {
+            if is_finished {
+                finished.push(DeliveryReport {
                     number: rekey.number,
-                    silent: std::mem::take(&mut rekey.silent),
+                    unacknowledged: std::mem::take(&mut rekey.unacknowledged),
                 });
             }
-            !over
+            !is_finished
         });
         self.due = self.next_due(now);
         finished
@@ -207,7 +210,7 @@ impl Delivery {
 
     /// Sends the due transmissions of one rekey. Returns the registration IDs of the members that
     /// were removed from its queue.
-    fn send_one(
+    fn send_due(
         &mut self,
         now: Instant,
         index: usize,
@@ -217,87 +220,94 @@ impl Delivery {
     ) -> Vec<u64> {
         let policy = &group.policy.rekey;
         let rekey = &mut self.rekeys[index];
-        let mut gone = Vec::new();
-        let waiting = match &mut rekey.mode {
-            Mode::Multicast { copies_left, due } => {
+        let mut removed = Vec::new();
+        let queue = match &mut rekey.mode {
+            DeliveryMode::Multicast { copies_left, due } => {
                 if *due <= now && *copies_left > 0 {
                     send(Recipient::Group, sent);
                     *copies_left -= 1;
                     *due = now + Duration::from_millis(u64::from(policy.retransmit_period_ms));
                 }
-                return gone;
+                return removed;
             }
-            Mode::Unicast(waiting) => waiting,
+            DeliveryMode::Unicast(queue) => queue,
         };
-        gone.extend(waiting.few().filter(|id| group.members.get(*id).is_none()));
-        gone.iter().for_each(|id| _ = waiting.remove(*id));
+        removed.extend(
+            queue
+                .ids_to_scan()
+                .filter(|id| group.members.get(*id).is_none()),
+        );
+        removed.iter().for_each(|id| _ = queue.remove(*id));
         let attempts = u32::from(policy.retransmit_attempts) + 1;
-        while let Some(id) = waiting.due(now) {
+        while let Some(id) = queue.peek_due(now) {
             let Some(member) = group.members.get(id) else {
-                waiting.remove(id);
-                gone.push(id);
+                queue.remove(id);
+                removed.push(id);
                 continue;
             };
-            match waiting.step(id, member.acknowledges, attempts) {
-                Step::GiveUp => {
+            match queue.next_step(id, member.acknowledges, attempts) {
+                DeliveryStep::GiveUp => {
                     if member.acknowledges {
-                        rekey.silent.push(id);
+                        rekey.unacknowledged.push(id);
                     }
-                    waiting.remove(id);
-                    gone.push(id);
+                    queue.remove(id);
+                    removed.push(id);
                 }
-                Step::Copy { .. } if self.sent_in_batch >= policy.batch_size => break,
-                Step::Copy { hurry } => {
+                DeliveryStep::Transmit { .. } if self.sent_in_batch >= policy.batch_size => break,
+                DeliveryStep::Transmit { fast_retransmit } => {
                     self.sent_in_batch += 1;
                     let timeout = acknowledgement_timeout(policy);
-                    waiting.sent(now, id, hurry, member.acknowledges, timeout);
+                    queue.record_sent(now, id, fast_retransmit, member.acknowledges, timeout);
                     send(Recipient::Member(member), sent);
                 }
             }
         }
-        gone
+        removed
     }
 
     /// Unblocks a member's next rekey after the member was removed from the queue of the rekey at
     /// `index`. Does nothing if an earlier rekey is still pending for that member.
-    fn release(&mut self, index: usize, registration_id: u64) {
-        let mut waits = self
+    fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
+        let mut pending = self
             .rekeys
             .iter_mut()
             .enumerate()
-            .filter(|(_, rekey)| rekey.waits_for(registration_id));
-        if let Some((next, rekey)) = waits.next()
+            .filter(|(_, rekey)| rekey.is_pending_for(registration_id));
+        if let Some((next, rekey)) = pending.next()
             && next > index
-            && let Mode::Unicast(waiting) = &mut rekey.mode
+            && let DeliveryMode::Unicast(queue) = &mut rekey.mode
         {
-            waiting.release(registration_id);
+            queue.unblock(registration_id);
         }
     }
 
     fn next_due(&self, now: Instant) -> Option<Instant> {
         // Overdue transmissions wait for the next batch.
         let next_batch = self
-            .batch_began
-            .map_or(now, |began| began + BATCH_PAUSE)
+            .batch_started_at
+            .map_or(now, |began| began + BATCH_INTERVAL)
             .max(now);
-        let of = |rekey: &OneRekey| match &rekey.mode {
-            Mode::Multicast { due, .. } => Some(*due),
-            Mode::Unicast(waiting) => waiting.next_due(now, next_batch),
+        let due_time = |rekey: &PendingRekey| match &rekey.mode {
+            DeliveryMode::Multicast { due, .. } => Some(*due),
+            DeliveryMode::Unicast(queue) => queue.next_due(now, next_batch),
         };
-        self.rekeys.iter().filter_map(of).min()
+        self.rekeys.iter().filter_map(due_time).min()
     }
 }
 
-impl OneRekey {
-    fn waits_for(&self, registration_id: u64) -> bool {
-        matches!(&self.mode, Mode::Unicast(waiting) if waiting.contains(registration_id))
+impl PendingRekey {
+    fn is_pending_for(&self, registration_id: u64) -> bool {
+        matches!(&self.mode, DeliveryMode::Unicast(queue) if queue.contains(registration_id))
     }
 
     /// Cancels the delivery and returns the registration IDs that were still pending.
     fn abandon(&mut self) -> Vec<u64> {
-        match std::mem::replace(&mut self.mode, Mode::Unicast(Waiting::default())) {
-            Mode::Unicast(mut waiting) => waiting.drain().collect(),
-            Mode::Multicast { .. } => Vec::new(),
+        match std::mem::replace(
+            &mut self.mode,
+            DeliveryMode::Unicast(RecipientQueue::default()),
+        ) {
+            DeliveryMode::Unicast(mut queue) => queue.drain().collect(),
+            DeliveryMode::Multicast { .. } => Vec::new(),
         }
     }
 }

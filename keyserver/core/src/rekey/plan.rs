@@ -20,10 +20,11 @@ use crate::error::PlanError;
 use crate::identity::MemberIdentity;
 use crate::keying_material;
 use crate::log_time::LogTime;
-use crate::rekey::schedule::{self, Need};
+use crate::rekey::schedule::{self, RekeyTask};
 use crate::state::State;
 use crate::state::command::{
-    Excluded, Expectation, NewAssociation, NewRekeySa, Rekey, RekeyDatagrams, RekeyReason,
+    ExcludedMember, NewAssociation, NewRekeySa, Rekey, RekeyDatagrams, RekeyPrecondition,
+    RekeyReason,
 };
 use crate::state::group::Group;
 use crate::state::key_tree::TreeUpdate;
@@ -42,15 +43,15 @@ const EPOCH_ACTIVATION_DELAY_MS: u64 = 10_000;
 
 /// Maximum number of key tree keys that one message replaces. Each key is wrapped under up to four
 /// other keys at 52 bytes each, and a payload holds at most 65,535 bytes.
-const MOST_REPLACED_KEYS: usize = 300;
+const MAX_REPLACED_KEYS: usize = 300;
 
 /// A requested change to a group's keys or policy.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Change {
+pub enum KeyChange {
     /// A change that is due according to the rekey schedule.
-    Due(Need),
+    Scheduled(RekeyTask),
     /// Resynchronises the members' pseudotime with the key server's.
-    Time {
+    ResyncTime {
         /// How far the members' pseudotime may be ahead. Staged keys that members may have
         /// activated early as a result become current.
         ahead: Duration,
@@ -63,10 +64,10 @@ pub enum Change {
         replace: bool,
     },
     /// Replaces the key encryption key.
-    KeyEncryptionKey,
+    RotateKek,
     /// Replaces the G-IKEv2 KEK and deletes the GDOI KEK, because a removed member may know the
     /// GDOI KEK.
-    KeyEncryptionKeyWithoutGdoi,
+    RotateKekAndResetGdoi,
     /// A new epoch that relies on no stored counter, because the state may come from an old
     /// snapshot.
     Reset {
@@ -83,7 +84,7 @@ pub enum Change {
 }
 
 /// The inputs for planning a rekey of one group.
-pub struct Planner<'a> {
+pub struct RekeyPlanner<'a> {
     /// The state to plan against.
     pub state: &'a State,
     pub group_id: u32,
@@ -95,69 +96,69 @@ pub struct Planner<'a> {
     pub all_acknowledged: bool,
     /// Whether all members are known to have the active access list, so that this rekey can omit
     /// it.
-    pub all_have_list: bool,
+    pub all_have_access_list: bool,
 }
 
-impl Planner<'_> {
+impl RekeyPlanner<'_> {
     /// Plans the rekey for `change`. Returns `None` if no rekey is needed any more.
     pub fn plan(
         &self,
-        change: &Change,
+        change: &KeyChange,
         entropy: &mut dyn Entropy,
     ) -> Result<Option<Rekey>, PlanError> {
         let Some(group) = self.state.group(self.group_id) else {
             return Ok(None);
         };
-        let mut draft = Draft {
+        let mut draft = RekeyDraft {
             group,
             policy: match change {
-                Change::Policy(new) => new,
+                KeyChange::Policy(new) => new,
                 _ => &group.policy,
             },
             time: self.time,
             spis: Box::new(self.state.spis().upcoming().map(|(spi, _)| spi)),
             entropy,
-            rekey: self.empty(group, reason_of(change)),
+            rekey: self.empty_rekey(group, rekey_reason(change)),
         };
-        if !draft.make(change)? {
+        if !draft.apply_change(change)? {
             return Ok(None);
         }
-        let Draft {
+        let RekeyDraft {
             mut rekey, entropy, ..
         } = draft;
         let associations = group.associations_after(&rekey);
-        if let Some(carrier) = &group.rekey_sa {
-            let reset = matches!(change, Change::Reset { .. }).then_some(RESET_MESSAGE_ID);
+        if let Some(current_sa) = &group.rekey_sa {
+            let reset = matches!(change, KeyChange::Reset { .. }).then_some(RESET_MESSAGE_ID);
             let mut datagrams = Vec::new();
             if !group.policy.registration.is_gdoi_only() {
-                let message_id = reset.unwrap_or(carrier.next_message_id);
+                let message_id = reset.unwrap_or(current_sa.next_message_id);
                 datagrams = message::build(self, group, &associations, &rekey, message_id)?;
             }
-            let shuts_out = *change == Change::KeyEncryptionKeyWithoutGdoi;
-            let sequence = reset.unwrap_or(carrier.next_message_id.saturating_add(1));
+            let force_reregistration = *change == KeyChange::RotateKekAndResetGdoi;
+            let sequence = reset.unwrap_or(current_sa.next_message_id.saturating_add(1));
             let push = gdoi::build(
                 self,
                 group,
                 &associations,
                 &rekey,
                 sequence,
-                shuts_out,
+                force_reregistration,
                 entropy,
             )?;
             datagrams.extend(push);
             rekey.message = Some(RekeyDatagrams {
-                spi: carrier.spi,
-                message_id: carrier.next_message_id,
+                spi: current_sa.spi,
+                message_id: current_sa.next_message_id,
                 datagrams,
             });
         }
         Ok(Some(rekey))
     }
 
-    fn empty(&self, group: &Group, reason: RekeyReason) -> Rekey {
+    fn empty_rekey(&self, group: &Group, reason: RekeyReason) -> Rekey {
         Rekey {
             group_id: self.group_id,
-            expected: Expectation {
+            expected: RekeyPrecondition {
                 generation: group.generation,
                 spis_allocated: self.state.spis().allocated(),
                 next_key_id: None,
@@ -176,7 +177,7 @@ impl Planner<'_> {
 }
 
 /// A rekey command under construction, before its message is built.
-struct Draft<'a> {
+struct RekeyDraft<'a> {
     group: &'a Group,
     /// The policy that is active once the rekey is applied.
     policy: &'a GroupPolicy,
@@ -186,50 +187,53 @@ struct Draft<'a> {
     rekey: Rekey,
 }
 
-impl Draft<'_> {
+impl RekeyDraft<'_> {
     /// Adds `change` to the rekey. Returns `false` if there is nothing to do.
-    fn make(&mut self, change: &Change) -> Result<bool, PlanError> {
+    fn apply_change(&mut self, change: &KeyChange) -> Result<bool, PlanError> {
         let (group, time) = (self.group, self.time);
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         match change {
-            Change::Due(Need::SigningKey) => return Ok(false),
-            Change::Due(Need::Establish) => {
+            KeyChange::Scheduled(RekeyTask::GenerateSigningKey) => return Ok(false),
+            KeyChange::Scheduled(RekeyTask::Establish) => {
                 self.rekey.rekey_sa = Some(self.new_rekey_sa());
-                self.begin_associations()?;
-                self.begin_chains(0, |_| true)?;
+                self.add_new_associations()?;
+                self.start_chains(0, |_| true)?;
             }
-            Change::Due(Need::TrafficKeys) => {
-                self.due_chains()?;
+            KeyChange::Scheduled(RekeyTask::TrafficKeys) => {
+                self.extend_due_chains()?;
                 self.retire_superseded();
                 return Ok(!self.rekey.traffic_keys.is_empty());
             }
-            Change::Due(Need::TrafficKeyVolume) => {
-                self.bring_forward(|chain| schedule::is_used_up(group, chain, time))?;
+            KeyChange::Scheduled(RekeyTask::TrafficKeyVolume) => {
+                self.activate_staged_keys(|chain| {
+                    schedule::is_volume_exhausted(group, chain, time)
+                })?;
                 self.retire_superseded();
                 let rekey = &self.rekey;
                 return Ok(!rekey.traffic_keys.is_empty() || !rekey.rescheduled.is_empty());
             }
-            Change::Due(Need::KeyEncryptionKey)
-            | Change::KeyEncryptionKey
-            | Change::KeyEncryptionKeyWithoutGdoi => self.replace_rekey_sa(&[])?,
+            KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
+            | KeyChange::RotateKek
+            | KeyChange::RotateKekAndResetGdoi => self.replace_rekey_sa(&[])?,
             // No change is needed, because every rekey message announces the next signing key.
-            Change::Due(Need::AnnounceSigningKey) => {}
-            Change::Time { ahead } => {
-                let theirs = time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
-                self.bring_forward(|chain| {
+            KeyChange::Scheduled(RekeyTask::AnnounceSigningKey) => {}
+            KeyChange::ResyncTime { ahead } => {
+                let member_time =
+                    time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
+                self.activate_staged_keys(|chain| {
                     let mut staged = chain.into_iter().flat_map(|it| it.staged(time));
-                    staged.any(|key| key.activates <= theirs)
+                    staged.any(|key| key.activates <= member_time)
                 })?;
             }
-            Change::Due(Need::AdoptSigningKey) => {
+            KeyChange::Scheduled(RekeyTask::AdoptSigningKey) => {
                 self.rekey.adopts_signing_key = true;
                 // GDOI distributes the signing key together with the KEK, so a new signing key
                 // needs a new KEK.
-                let names_it = self.policy.registration.gdoi.is_some();
-                self.rekey.rekey_sa = names_it.then(|| self.new_rekey_sa());
+                let needs_new_kek = self.policy.registration.gdoi.is_some();
+                self.rekey.rekey_sa = needs_new_kek.then(|| self.new_rekey_sa());
             }
-            Change::Due(Need::Epoch) => self.begin_epoch(self.epoch_delay_ms())?,
-            Change::Reset { skip_spis } => {
+            KeyChange::Scheduled(RekeyTask::Epoch) => self.begin_epoch(self.epoch_delay_ms())?,
+            KeyChange::Reset { skip_spis } => {
                 if *skip_spis {
                     self.skip_spis();
                 }
@@ -238,40 +242,40 @@ impl Draft<'_> {
                 let reset_ms = u64::try_from(RESET_ACTIVATION_DELAY.as_millis());
                 self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
             }
-            Change::Due(Need::EvictionTrafficKeys) => {
+            KeyChange::Scheduled(RekeyTask::EvictionTrafficKeys) => {
                 self.replace_traffic_keys(delay_ms.min(EVICTION_ACTIVATION_DELAY_MS))?
             }
-            Change::Trigger { replace: true } => self.replace_traffic_keys(delay_ms)?,
-            Change::Trigger { replace: false } => {
-                self.bring_forward(|_| true)?;
+            KeyChange::Trigger { replace: true } => self.replace_traffic_keys(delay_ms)?,
+            KeyChange::Trigger { replace: false } => {
+                self.activate_staged_keys(|_| true)?;
                 self.retire_superseded();
             }
-            Change::Evict { identity, others } => {
+            KeyChange::Evict { identity, others } => {
                 let Some(member) = group.members.by_identity(identity) else {
                     return Ok(false);
                 };
                 let mut excluded = vec![member];
                 for name in std::iter::once(identity).chain(others) {
                     excluded.extend(group.members.by_identity(name));
-                    excluded.extend(group.members.also_called(name));
+                    excluded.extend(group.members.by_alternative_name(name));
                 }
                 let mut seen = BTreeSet::new();
                 excluded.retain(|it| seen.insert(it.registration_id));
                 self.replace_rekey_sa(&excluded)?;
             }
-            Change::Policy(new) if **new == group.policy => return Ok(false),
-            Change::Policy(_) => self.change_policy()?,
+            KeyChange::Policy(new) if **new == group.policy => return Ok(false),
+            KeyChange::Policy(_) => self.change_policy()?,
         }
         Ok(true)
     }
 
     fn new_rekey_sa(&mut self) -> NewRekeySa {
-        let life_ms = u64::from(self.policy.rekey.kek_lifetime_seconds).saturating_mul(1_000);
-        let before = self.group.rekey_sa.as_ref();
+        let lifetime_ms = u64::from(self.policy.rekey.kek_lifetime_seconds).saturating_mul(1_000);
+        let previous = self.group.rekey_sa.as_ref();
         NewRekeySa {
             spi: RekeySaSpi::random(self.entropy),
-            keying_material: keying_material::draw(self.policy, before, self.entropy),
-            ends: self.time.plus_millis(life_ms),
+            keying_material: keying_material::generate(self.policy, previous, self.entropy),
+            ends: self.time.plus_millis(lifetime_ms),
             excluded: Vec::new(),
             tree: None,
         }
@@ -282,10 +286,15 @@ impl Draft<'_> {
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
         let (group, tree) = (self.group, self.group.tree.tree());
-        sa.excluded = excluded.iter().copied().map(Excluded::from).collect();
-        let present = excluded.iter().filter(|it| it.epoch == group.epoch);
-        let own: Vec<u32> = present.map(|member| member.leaf).collect();
-        let change = exclusion(tree, &own, group.members.departed(), self.entropy)?;
+        sa.excluded = excluded.iter().copied().map(ExcludedMember::from).collect();
+        let in_current_epoch = excluded.iter().filter(|it| it.epoch == group.epoch);
+        let excluded_leaves: Vec<u32> = in_current_epoch.map(|member| member.leaf).collect();
+        let change = plan_tree_exclusion(
+            tree,
+            &excluded_leaves,
+            group.members.departed_leaves(),
+            self.entropy,
+        )?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
         if !excluded.is_empty() || change.is_some() {
             // A re-registration changes the key tree and invalidates this plan. The next plan then
@@ -299,20 +308,20 @@ impl Draft<'_> {
     /// Retires all traffic keys and generates new current and staged keys for every SA.
     fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
         self.retire(self.group.associations.keys());
-        self.begin_chains(activation_delay_ms, |_| true)
+        self.start_chains(activation_delay_ms, |_| true)
     }
 
     /// Starts an epoch whose traffic keys activate after `delay_ms`.
     fn begin_epoch(&mut self, delay_ms: u64) -> Result<(), PlanError> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
-        self.begin_associations()?;
-        self.begin_chains(delay_ms, |_| true)
+        self.add_new_associations()?;
+        self.start_chains(delay_ms, |_| true)
     }
 
     fn epoch_delay_ms(&self) -> u64 {
         // An empty group needs no delay, because no member uses the old keys.
-        match self.group.members.of_epoch(self.group.epoch) {
+        match self.group.members.count_in_epoch(self.group.epoch) {
             0 => 0,
             _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
         }
@@ -331,10 +340,10 @@ impl Draft<'_> {
             self.rekey.reason = RekeyReason::Epoch;
             return self.begin_epoch(self.epoch_delay_ms());
         }
-        self.begin_associations()?;
-        let begun = self.rekey.new_associations.iter();
-        let begun: Vec<u16> = begun.map(|new| new.number).collect();
-        self.begin_chains(new.activation_delay_ms.into(), |it| begun.contains(&it))?;
+        self.add_new_associations()?;
+        let added = self.rekey.new_associations.iter();
+        let added: Vec<u16> = added.map(|new| new.number).collect();
+        self.start_chains(new.activation_delay_ms.into(), |it| added.contains(&it))?;
         let associations = self.group.associations_after(&self.rekey);
         let removed = associations.chains().filter(|(it, ..)| it.removed);
         self.retire(removed.flat_map(|(.., chain)| chain.keys()));
@@ -350,10 +359,15 @@ impl Draft<'_> {
     }
 
     /// Assigns numbers to the security associations that are new in the policy.
-    fn begin_associations(&mut self) -> Result<(), PlanError> {
-        let mut highest = self.group.associations.highest();
+    fn add_new_associations(&mut self) -> Result<(), PlanError> {
+        let mut highest = self.group.associations.highest_number();
         for association in &self.policy.security_associations {
-            if self.group.associations.continuing(association).is_none() {
+            if self
+                .group
+                .associations
+                .find_compatible(association)
+                .is_none()
+            {
                 highest = highest.checked_add(1).ok_or(PlanError::NumbersExhausted)?;
                 self.rekey.new_associations.push(NewAssociation {
                     number: highest,
@@ -368,10 +382,10 @@ impl Draft<'_> {
     /// longer than the deactivation delay.
     fn retire_superseded(&mut self) {
         let delay_ms = u64::from(self.policy.deactivation_delay_ms);
-        let settled = self.time.minus_millis(delay_ms);
+        let cutoff = self.time.minus_millis(delay_ms);
         for (_, _, chain) in self.group.associations.chains() {
             let keys = chain.keys();
-            let newest = keys.iter().rposition(|key| key.activates <= settled);
+            let newest = keys.iter().rposition(|key| key.activates <= cutoff);
             self.retire(keys.iter().take(newest.unwrap_or(0)));
         }
     }
@@ -379,13 +393,13 @@ impl Draft<'_> {
     /// Schedules `keys` for deletion after the deactivation delay. Skips keys that are already
     /// retired.
     fn retire<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
-        let deletion = self.after(self.policy.deactivation_delay_ms);
+        let deletion = self.time_after(self.policy.deactivation_delay_ms);
         for key in keys.filter(|key| key.retired.is_none()) {
             self.rekey.retired.push((key.spi, deletion));
         }
     }
 
-    fn after(&self, delay_ms: u32) -> LogTime {
+    fn time_after(&self, delay_ms: u32) -> LogTime {
         self.time.plus_millis(delay_ms.into())
     }
 }
@@ -396,42 +410,51 @@ impl Draft<'_> {
 /// If the replaced keys would not fit in one message, only the lowest departed leaves are excluded.
 /// The remaining leaves stay marked for the next rekey, so that a backlog of departures cannot
 /// block an eviction.
-fn exclusion(
+fn plan_tree_exclusion(
     tree: &KeyTree,
-    own: &[u32],
+    required: &[u32],
     departed: &BTreeSet<u32>,
     entropy: &mut dyn Entropy,
 ) -> Result<Option<TreeChange>, PlanError> {
     let mut count = departed.len();
     loop {
-        let leaves: Vec<u32> = departed.iter().take(count).chain(own).copied().collect();
+        let leaves: Vec<u32> = departed
+            .iter()
+            .take(count)
+            .chain(required)
+            .copied()
+            .collect();
         if leaves.is_empty() {
             return Ok(None);
         }
         let change = tree.plan_exclusion(&leaves, entropy)?;
-        if change.created.len() <= MOST_REPLACED_KEYS || count == 0 {
+        if change.created.len() <= MAX_REPLACED_KEYS || count == 0 {
             return Ok(Some(change));
         }
         count /= 2;
     }
 }
 
-const fn reason_of(change: &Change) -> RekeyReason {
+const fn rekey_reason(change: &KeyChange) -> RekeyReason {
     match change {
-        Change::Due(Need::SigningKey | Need::AnnounceSigningKey | Need::AdoptSigningKey) => {
-            RekeyReason::SigningKey
+        KeyChange::Scheduled(
+            RekeyTask::GenerateSigningKey
+            | RekeyTask::AnnounceSigningKey
+            | RekeyTask::AdoptSigningKey,
+        ) => RekeyReason::SigningKey,
+        KeyChange::Scheduled(RekeyTask::Establish) => RekeyReason::Established,
+        KeyChange::Scheduled(RekeyTask::EvictionTrafficKeys) => RekeyReason::EvictionTrafficKeys,
+        KeyChange::Scheduled(RekeyTask::Epoch) | KeyChange::Reset { .. } => RekeyReason::Epoch,
+        KeyChange::Scheduled(RekeyTask::TrafficKeys) => RekeyReason::TrafficKey,
+        KeyChange::Scheduled(RekeyTask::TrafficKeyVolume) => RekeyReason::TrafficKeyVolume,
+        KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
+        | KeyChange::RotateKek
+        | KeyChange::RotateKekAndResetGdoi => RekeyReason::KeyEncryptionKey,
+        KeyChange::Policy(_) => RekeyReason::Policy,
+        KeyChange::Trigger { replace: false } | KeyChange::ResyncTime { .. } => {
+            RekeyReason::Triggered
         }
-        Change::Due(Need::Establish) => RekeyReason::Established,
-        Change::Due(Need::EvictionTrafficKeys) => RekeyReason::EvictionTrafficKeys,
-        Change::Due(Need::Epoch) | Change::Reset { .. } => RekeyReason::Epoch,
-        Change::Due(Need::TrafficKeys) => RekeyReason::TrafficKey,
-        Change::Due(Need::TrafficKeyVolume) => RekeyReason::TrafficKeyVolume,
-        Change::Due(Need::KeyEncryptionKey)
-        | Change::KeyEncryptionKey
-        | Change::KeyEncryptionKeyWithoutGdoi => RekeyReason::KeyEncryptionKey,
-        Change::Policy(_) => RekeyReason::Policy,
-        Change::Trigger { replace: false } | Change::Time { .. } => RekeyReason::Triggered,
-        Change::Trigger { replace: true } => RekeyReason::Replaced,
-        Change::Evict { .. } => RekeyReason::Eviction,
+        KeyChange::Trigger { replace: true } => RekeyReason::Replaced,
+        KeyChange::Evict { .. } => RekeyReason::Eviction,
     }
 }

@@ -5,14 +5,14 @@ use crds::policy::GroupPolicy;
 
 use crate::log_time::LogTime;
 use crate::state::group::Group;
-use crate::state::rekey_sa::{LAST_MESSAGE_ID, RekeySa};
-use crate::state::traffic_key::Chain;
+use crate::state::rekey_sa::{MESSAGE_ID_LIMIT, RekeySa};
+use crate::state::traffic_key::KeyChain;
 
 /// A key management task that the rekey schedule requires for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RekeyTask {
     /// Generate a signing key.
-    SigningKey,
+    GenerateSigningKey,
     Establish,
     /// Replace the traffic keys after an eviction.
     EvictionTrafficKeys,
@@ -29,11 +29,11 @@ pub enum Need {
     KeyEncryptionKey,
 }
 
-impl Need {
+impl RekeyTask {
     /// Returns the stable name of the task, as shown in the group status.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::SigningKey => "SigningKey",
+            Self::GenerateSigningKey => "SigningKey",
             Self::Establish => "Established",
             Self::EvictionTrafficKeys => "EvictionTrafficKeys",
             Self::Epoch => "Epoch",
@@ -48,69 +48,70 @@ impl Need {
 
 /// Returns the group's next task as of `time`, with its due time. An overdue task has a due time in
 /// the past.
-pub fn next(group: &Group, time: LogTime) -> Option<(LogTime, Need)> {
+pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
     let now = LogTime::ZERO;
     let next_key = group.next_signing_key.as_ref();
     let newest_key = next_key.or(group.signing_key.as_ref());
     if newest_key.is_none_or(|key| key.algorithm != group.policy.rekey.signature) {
-        return Some((now, Need::SigningKey));
+        return Some((now, RekeyTask::GenerateSigningKey));
     }
     let Some(rekey_sa) = &group.rekey_sa else {
-        return Some((now, Need::Establish));
+        return Some((now, RekeyTask::Establish));
     };
     if group.eviction_pending {
-        return Some((now, Need::EvictionTrafficKeys));
+        return Some((now, RekeyTask::EvictionTrafficKeys));
     }
-    let signing_key = signing_key_change(group);
+    let signing_key = next_signing_key_step(group);
     if signing_key.is_some_and(|(due, _)| due <= time) {
         return signing_key;
     }
     if group.epoch_wanted {
-        return Some((now, Need::Epoch));
+        return Some((now, RekeyTask::Epoch));
     }
-    let chains = || group.associations.slots().map(|slot| slot.chain);
-    if chains().any(|chain| is_used_up(group, chain, time)) {
-        return Some((now, Need::TrafficKeyVolume));
+    let chains = || group.associations.chain_slots().map(|slot| slot.chain);
+    if chains().any(|chain| is_volume_exhausted(group, chain, time)) {
+        return Some((now, RekeyTask::TrafficKeyVolume));
     }
-    let traffic = chains().map(|chain| (chain_due(&group.policy, chain), Need::TrafficKeys));
-    let due = key_encryption_key_due(group, rekey_sa);
-    let all = traffic.chain([(due, Need::KeyEncryptionKey)]);
+    let traffic =
+        chains().map(|chain| (chain_due_time(&group.policy, chain), RekeyTask::TrafficKeys));
+    let due = kek_due_time(group, rekey_sa);
+    let all = traffic.chain([(due, RekeyTask::KeyEncryptionKey)]);
     all.chain(signing_key).min_by_key(|(due, _)| *due)
 }
 
 /// Returns the next step of a signing key rotation, with its due time.
-fn signing_key_change(group: &Group) -> Option<(LogTime, Need)> {
-    let own = group.signing_key.as_ref()?;
+fn next_signing_key_step(group: &Group) -> Option<(LogTime, RekeyTask)> {
+    let current = group.signing_key.as_ref()?;
     let next = group.next_signing_key.as_ref()?;
     // Changing the algorithm needs a new epoch, because a member only accepts the signature
     // algorithm that it received at registration (RFC 9838 §4.4.2.1.1).
-    if own.algorithm != next.algorithm {
-        return Some((LogTime::ZERO, Need::Epoch));
+    if current.algorithm != next.algorithm {
+        return Some((LogTime::ZERO, RekeyTask::Epoch));
     }
     Some(match &group.announcement {
-        None => (LogTime::ZERO, Need::AnnounceSigningKey),
+        None => (LogTime::ZERO, RekeyTask::AnnounceSigningKey),
         Some(announcement) if announcement.is_known_to_all(&group.members) => {
-            (LogTime::ZERO, Need::AdoptSigningKey)
+            (LogTime::ZERO, RekeyTask::AdoptSigningKey)
         }
-        Some(announcement) => (announcement.until, Need::AdoptSigningKey),
+        Some(announcement) => (announcement.until, RekeyTask::AdoptSigningKey),
     })
 }
 
 /// Returns whether senders must switch to the chain's next key early because of the volume limit.
-pub(super) fn is_used_up(group: &Group, chain: Option<&Chain>, time: LogTime) -> bool {
+pub(super) fn is_volume_exhausted(group: &Group, chain: Option<&KeyChain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
-    chain.is_some_and(|chain| chain.is_used_up(time, delay_ms))
+    chain.is_some_and(|chain| chain.is_volume_exhausted(time, delay_ms))
 }
 
 /// Returns the activation time for the successor of a key that expires at `expires_at`. The old key
 /// still decrypts packets for the deactivation delay after the switch.
-pub(super) fn succession(group: &GroupPolicy, ends: LogTime) -> LogTime {
-    ends.minus_millis(u64::from(group.deactivation_delay_ms))
+pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime) -> LogTime {
+    expires_at.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
 /// Returns how many milliseconds before its activation a key is sent, if the policy stages no keys
 /// in advance.
-fn lead_ms(group: &GroupPolicy) -> u64 {
+fn lead_time_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)
         .max(u64::from(group.activation_delay_ms))
@@ -118,10 +119,10 @@ fn lead_ms(group: &GroupPolicy) -> u64 {
 
 /// Returns when a key chain needs another key. With *k* pre-staged keys, this is when the *k*-th
 /// key from the end activates.
-pub(super) fn chain_due(group: &GroupPolicy, chain: Option<&Chain>) -> LogTime {
+pub(super) fn chain_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -> LogTime {
     let live: Vec<_> = chain
         .into_iter()
-        .flat_map(Chain::keys)
+        .flat_map(KeyChain::keys)
         .filter(|key| key.retired.is_none())
         .collect();
     let Some(last) = live.last() else {
@@ -129,7 +130,7 @@ pub(super) fn chain_due(group: &GroupPolicy, chain: Option<&Chain>) -> LogTime {
     };
     let prestaged = usize::from(group.prestaged_keys);
     match prestaged.checked_sub(1) {
-        None => succession(group, last.ends).minus_millis(lead_ms(group)),
+        None => successor_activation_time(group, last.ends).minus_millis(lead_time_ms(group)),
         Some(_) => live
             .len()
             .checked_sub(prestaged)
@@ -137,13 +138,13 @@ pub(super) fn chain_due(group: &GroupPolicy, chain: Option<&Chain>) -> LogTime {
     }
 }
 
-fn key_encryption_key_due(group: &Group, sa: &RekeySa) -> LogTime {
-    if group.exclusion_wanted || sa.next_message_id >= LAST_MESSAGE_ID {
+fn kek_due_time(group: &Group, sa: &RekeySa) -> LogTime {
+    if group.exclusion_wanted || sa.next_message_id >= MESSAGE_ID_LIMIT {
         return LogTime::ZERO;
     }
-    let life = sa.ends.millis_since(sa.began);
-    let lead = u64::from(group.policy.rekey.lead_time_seconds)
+    let lifetime_ms = sa.ends.millis_since(sa.began);
+    let lead_ms = u64::from(group.policy.rekey.lead_time_seconds)
         .saturating_mul(1_000)
-        .min(life / 2);
-    sa.ends.minus_millis(lead)
+        .min(lifetime_ms / 2);
+    sa.ends.minus_millis(lead_ms)
 }

@@ -23,7 +23,7 @@ pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
 /// Loads a group's signing key. Fails with [`PlanError::SigningKey`] if the key does not match its
 /// declared algorithm.
 pub fn signer(key: &SigningKey) -> Result<PrivateKey, PlanError> {
-    open(&key.private_key, key.algorithm)
+    parse_private_key(&key.private_key, key.algorithm)
 }
 
 /// Returns the public key of a PKCS#8 private key as a DER SubjectPublicKeyInfo. Fails with
@@ -32,10 +32,15 @@ pub fn public_key(
     private_key: &SecretBytes,
     algorithm: SignatureAlgorithm,
 ) -> Result<Vec<u8>, PlanError> {
-    Ok(open(private_key, algorithm)?.public_key_spki().to_vec())
+    Ok(parse_private_key(private_key, algorithm)?
+        .public_key_spki()
+        .to_vec())
 }
 
-fn open(pkcs8: &SecretBytes, algorithm: SignatureAlgorithm) -> Result<PrivateKey, PlanError> {
+fn parse_private_key(
+    pkcs8: &SecretBytes,
+    algorithm: SignatureAlgorithm,
+) -> Result<PrivateKey, PlanError> {
     let key = PrivateKey::from_pkcs8(pkcs8.as_bytes()).ok();
     key.filter(|key| key.algorithm() == wire_algorithm(algorithm))
         .ok_or(PlanError::SigningKey)

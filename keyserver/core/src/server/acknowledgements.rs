@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::acknowledgement;
 
 use super::KeyServer;
@@ -23,7 +23,7 @@ impl KeyServer {
         remote: SocketAddr,
         datagram: &[u8],
     ) -> bool {
-        let message = without_marker(local, remote, datagram);
+        let message = strip_non_esp_marker(local, remote, datagram);
         let Some(Ok(acknowledgement)) = message.map(acknowledgement::parse) else {
             return false;
         };
@@ -36,11 +36,11 @@ impl KeyServer {
             Some((*group_id, member, sent))
         });
         if let Some((group_id, member, sent)) = found
-            && sent.addresses(member)
+            && sent.has_recipient(member)
             && member.acknowledges
             && acknowledgement.verify(&member.acknowledgement_key.to_secret())
         {
-            self.note_acknowledgement(now, group_id, sent.number, member.registration_id);
+            self.record_acknowledgement(now, group_id, sent.number, member.registration_id);
         }
         true
     }
@@ -64,23 +64,23 @@ impl KeyServer {
             })?;
             // Also try the previous KEK, because the rekey may have replaced the KEK that it was
             // sent under.
-            let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);
-            let authentic = keks.any(|octets| {
-                let kek = gikev2::Secret::from_slice(octets);
+            let mut keks = keying_material::gdoi_keks(&group.rekey_sa.as_ref()?.keying_material);
+            let authentic = keks.any(|bytes| {
+                let kek = gikev2::Secret::from_slice(bytes);
                 gdoi::push::Kek::new(acknowledgement.spi, &kek)
                     .is_some_and(|kek| acknowledgement.verify(&kek))
             });
-            let member = authentic.then(|| acknowledging(group, &identity, remote))??;
-            sent.addresses(member)
+            let member = authentic.then(|| find_ack_sender(group, &identity, remote))??;
+            sent.has_recipient(member)
                 .then_some((*group_id, sent.number, member.registration_id))
         });
         if let Some((group_id, number, registration_id)) = found {
-            self.note_acknowledgement(now, group_id, number, registration_id);
+            self.record_acknowledgement(now, group_id, number, registration_id);
         }
     }
 
     /// Records a member's authenticated acknowledgement of rekey `number`.
-    fn note_acknowledgement(
+    fn record_acknowledgement(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -92,8 +92,8 @@ impl KeyServer {
             return;
         }
         self.acknowledged_at
-            .insert(registration_id, self.unix.read(now));
-        let sent = self.sent(group_id, number);
+            .insert(registration_id, self.unix_clock.read(now));
+        let sent = self.sent_rekey(group_id, number);
         self.audit.push_back(AuditEvent::Acknowledged {
             group: self.group_name(group_id),
             registration_id,
@@ -106,16 +106,16 @@ impl KeyServer {
 ///
 /// The acknowledgement identifies the member by its local address. That address differs from the
 /// registered identity if the member uses a certificate or is behind a NAT.
-fn acknowledging<'a>(
+fn find_ack_sender<'a>(
     group: &'a Group,
-    named: &MemberIdentity,
+    claimed: &MemberIdentity,
     remote: SocketAddr,
 ) -> Option<&'a Member> {
-    let named = group.members.by_identity(named);
-    let named = named.filter(|member| member.speaks_gdoi());
-    let is_there = |member: &&Member| member.speaks_gdoi() && member.remote == remote;
-    named
-        .filter(is_there)
-        .or_else(|| group.members.iter().filter(is_there).last())
-        .or(named)
+    let claimed = group.members.by_identity(claimed);
+    let claimed = claimed.filter(|member| member.uses_gdoi());
+    let matches_remote = |member: &&Member| member.uses_gdoi() && member.remote == remote;
+    claimed
+        .filter(matches_remote)
+        .or_else(|| group.members.iter().filter(matches_remote).last())
+        .or(claimed)
 }

@@ -12,8 +12,8 @@ use gikev2::Entropy;
 
 use super::{KeyServer, Role};
 use crate::identity::MemberIdentity;
-use crate::outcome::{Outcome, Refused};
-use crate::rekey::plan::Change;
+use crate::outcome::{CommandError, Outcome};
+use crate::rekey::plan::KeyChange;
 use crate::rekey::signing;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, SetSigningKey};
@@ -77,7 +77,7 @@ pub enum AdminRequest {
 
 /// The response to a successful admin request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdminAnswer {
+pub enum AdminResponse {
     Done,
     /// The rekey is committed, and its delivery continues in the background.
     Rekeyed(RekeyAccepted),
@@ -98,7 +98,7 @@ pub enum AdminError {
         "this key server ceased to be the primary before the change was confirmed; the change may \
          still be applied, so check the group's status before retrying"
     )]
-    Undecided,
+    OutcomeUnknown,
     #[error("there is no group {0:?}")]
     GroupNotFound(String),
     #[error(
@@ -118,7 +118,7 @@ pub enum AdminError {
     #[error("the signing key is not a PKCS#8 key for {0}")]
     SigningKey(&'static str),
     #[error("{0}")]
-    Refused(Refused),
+    Rejected(CommandError),
     /// The change could not be planned.
     #[error("failed to plan the rekey: {0}")]
     Plan(String),
@@ -131,18 +131,18 @@ impl AdminError {
         let code = match self {
             Self::NotPrimary => ErrorCode::NotPrimary,
             Self::NoQuorum => ErrorCode::NoQuorum,
-            Self::Undecided => ErrorCode::Unknown,
-            Self::GroupNotFound(_) | Self::Refused(Refused::GroupNotFound) => {
+            Self::OutcomeUnknown => ErrorCode::Unknown,
+            Self::GroupNotFound(_) | Self::Rejected(CommandError::GroupNotFound) => {
                 ErrorCode::GroupNotFound
             }
             Self::MemberNotFound { .. } | Self::NotEvicted { .. } => ErrorCode::MemberNotFound,
-            Self::NoKeys(_) | Self::Refused(Refused::NoKeys) => ErrorCode::Superseded,
+            Self::NoKeys(_) | Self::Rejected(CommandError::NoKeys) => ErrorCode::Superseded,
             Self::SigningKey(_) => ErrorCode::InvalidSigningKey,
-            Self::Refused(Refused::SigningKeyConflict) => ErrorCode::SigningKeyConflict,
-            Self::Refused(Refused::GroupIdTaken | Refused::GroupIdImmutable) => {
+            Self::Rejected(CommandError::SigningKeyConflict) => ErrorCode::SigningKeyConflict,
+            Self::Rejected(CommandError::GroupIdTaken | CommandError::GroupIdImmutable) => {
                 ErrorCode::InvalidPolicy
             }
-            Self::Refused(_) | Self::Plan(_) => ErrorCode::Internal,
+            Self::Rejected(_) | Self::Plan(_) => ErrorCode::Internal,
         };
         ErrorBody {
             code,
@@ -154,41 +154,49 @@ impl AdminError {
 
 /// Admin requests that are waiting for a Raft commit, and responses that are ready to be polled.
 #[derive(Debug, Default)]
-pub(super) struct AdminDesk {
-    issued: u64,
-    waiting: BTreeMap<AdminTicket, Option<CommandKey>>,
-    answers: VecDeque<(AdminTicket, Result<AdminAnswer, AdminError>)>,
+pub(super) struct AdminRequests {
+    last_ticket: u64,
+    pending: BTreeMap<AdminTicket, Option<CommandKey>>,
+    responses: VecDeque<(AdminTicket, Result<AdminResponse, AdminError>)>,
 }
 
-impl AdminDesk {
-    fn issue(&mut self, key: Option<CommandKey>) -> AdminTicket {
-        self.issued += 1;
-        let ticket = AdminTicket(self.issued);
-        self.waiting.insert(ticket, key);
+impl AdminRequests {
+    fn issue_ticket(&mut self, key: Option<CommandKey>) -> AdminTicket {
+        self.last_ticket += 1;
+        let ticket = AdminTicket(self.last_ticket);
+        self.pending.insert(ticket, key);
         ticket
     }
 
     /// Issues a ticket and immediately queues `response` for it.
-    fn answered(&mut self, answer: AdminAnswer) -> AdminTicket {
-        let ticket = self.issue(None);
-        self.answer(ticket, Ok(answer));
+    fn respond_immediately(&mut self, response: AdminResponse) -> AdminTicket {
+        let ticket = self.issue_ticket(None);
+        self.respond(ticket, Ok(response));
         ticket
     }
 
-    pub(super) fn answer(&mut self, ticket: AdminTicket, answer: Result<AdminAnswer, AdminError>) {
-        if self.waiting.remove(&ticket).is_some() {
-            self.answers.push_back((ticket, answer));
+    pub(super) fn respond(
+        &mut self,
+        ticket: AdminTicket,
+        response: Result<AdminResponse, AdminError>,
+    ) {
+        if self.pending.remove(&ticket).is_some() {
+            self.responses.push_back((ticket, response));
         }
     }
 
     /// Responds to the request that is waiting for the applied command `key`. Not used for rekey
     /// commands.
-    pub(super) fn settle(&mut self, key: &CommandKey, outcome: &Outcome) {
-        let Some((&ticket, _)) = self.waiting.iter().find(|(_, of)| **of == Some(*key)) else {
+    pub(super) fn handle_applied(&mut self, key: &CommandKey, outcome: &Outcome) {
+        let Some((&ticket, _)) = self
+            .pending
+            .iter()
+            .find(|(_, pending_key)| **pending_key == Some(*key))
+        else {
             return;
         };
-        let answer = match outcome {
-            Outcome::Refused(refused) => Err(AdminError::Refused(*refused)),
+        let response = match outcome {
+            Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
             // The group got its first keys while the command was pending, so the administrator must
             // retry.
             Outcome::Superseded => Err(AdminError::Plan(
@@ -197,15 +205,15 @@ impl AdminDesk {
             Outcome::Done
             | Outcome::Registered { .. }
             | Outcome::Rekeyed { .. }
-            | Outcome::SenderIdsSetAside { .. } => Ok(AdminAnswer::Done),
+            | Outcome::SenderIdsSetAside { .. } => Ok(AdminResponse::Done),
         };
-        self.answer(ticket, answer);
+        self.respond(ticket, response);
     }
 
     pub(super) fn fail_all(&mut self, error: &AdminError) {
-        let tickets = std::mem::take(&mut self.waiting).into_keys();
+        let tickets = std::mem::take(&mut self.pending).into_keys();
         let failed = tickets.map(|ticket| (ticket, Err(error.clone())));
-        self.answers.extend(failed);
+        self.responses.extend(failed);
     }
 }
 
@@ -226,7 +234,7 @@ impl KeyServer {
         let ticket = match request {
             AdminRequest::PutGroup(policy) => self.put_group(now, policy.into_inner(), entropy),
             AdminRequest::DeleteGroup { group } => {
-                let (group_id, _) = self.group_of(&group)?;
+                let (group_id, _) = self.find_group(&group)?;
                 self.propose_for_admin(now, Action::DeleteGroup { group_id }, entropy)
             }
             AdminRequest::Rekey {
@@ -234,35 +242,37 @@ impl KeyServer {
                 replace,
                 key_encryption_key,
             } => {
-                let (group_id, state) = self.group_of(&group)?;
+                let (group_id, state) = self.find_group(&group)?;
                 if state.rekey_sa.is_none() {
                     return Err(AdminError::NoKeys(group));
                 }
                 if key_encryption_key {
-                    self.want(group_id, Change::KeyEncryptionKey, None);
+                    self.queue_change(group_id, KeyChange::RotateKek, None);
                 }
-                self.want_for_admin(group_id, Change::Trigger { replace })
+                self.queue_admin_change(group_id, KeyChange::Trigger { replace })
             }
             AdminRequest::Evict { group, member } => {
-                let (group_id, state) = self.group_of(&group)?;
-                let registered = state.members.named(&member);
+                let (group_id, state) = self.find_group(&group)?;
+                let registered = state.members.find_by_name(&member);
                 let identity = registered
                     .map(|found| found.identity.clone())
-                    .or_else(|| MemberIdentity::from_exact(&member))
+                    .or_else(|| MemberIdentity::parse_exact(&member))
                     .ok_or(AdminError::MemberNotFound { group, member })?;
                 if state.members.evicted().contains(&identity) {
-                    return Ok(self.desk.answered(self.evicted_before(group_id)));
+                    return Ok(self
+                        .admin_requests
+                        .respond_immediately(self.already_evicted_response(group_id)));
                 }
                 let others = Vec::new();
-                self.want_for_admin(group_id, Change::Evict { identity, others })
+                self.queue_admin_change(group_id, KeyChange::Evict { identity, others })
             }
             AdminRequest::EvictTogether {
                 group,
                 member,
                 others,
             } => {
-                let (group_id, state) = self.group_of(&group)?;
-                let find = |member: String| match state.members.named(&member) {
+                let (group_id, state) = self.find_group(&group)?;
+                let find = |member: String| match state.members.find_by_name(&member) {
                     Some(found) => Ok(found.identity.clone()),
                     None => Err(AdminError::MemberNotFound {
                         group: group.clone(),
@@ -271,13 +281,13 @@ impl KeyServer {
                 };
                 let identity = find(member)?;
                 let others = others.into_iter().map(find).collect::<Result<_, _>>()?;
-                self.want_for_admin(group_id, Change::Evict { identity, others })
+                self.queue_admin_change(group_id, KeyChange::Evict { identity, others })
             }
             AdminRequest::Admit { group, member } => {
-                let (group_id, state) = self.group_of(&group)?;
+                let (group_id, state) = self.find_group(&group)?;
                 let mut evicted = state.members.evicted().iter();
                 let identity = evicted
-                    .find(|identity| identity.is_named(&member))
+                    .find(|identity| identity.matches_name(&member))
                     .cloned()
                     .ok_or(AdminError::NotEvicted { group, member })?;
                 self.propose_for_admin(now, Action::Admit { group_id, identity }, entropy)
@@ -286,7 +296,7 @@ impl KeyServer {
                 group,
                 registration_ids,
             } => {
-                let (group_id, _) = self.group_of(&group)?;
+                let (group_id, _) = self.find_group(&group)?;
                 self.remove_departed(now, group_id, &registration_ids, entropy)
             }
             AdminRequest::ImportSigningKey {
@@ -295,8 +305,8 @@ impl KeyServer {
                 private_key,
                 overwrite,
             } => {
-                let (_, state) = self.group_of(&group)?;
-                let action = set_signing_key(&state.policy, label, private_key, overwrite)?;
+                let (_, state) = self.find_group(&group)?;
+                let action = signing_key_action(&state.policy, label, private_key, overwrite)?;
                 self.propose_for_admin(now, action, entropy)
             }
         };
@@ -325,14 +335,14 @@ impl KeyServer {
             .state
             .group(group_id)
             .ok_or_else(|| AdminError::GroupNotFound(group_id.to_string()))?;
-        let action = set_signing_key(&group.policy, label, private_key, false)?;
+        let action = signing_key_action(&group.policy, label, private_key, false)?;
         self.propose(now, action, entropy);
         Ok(())
     }
 
     /// Returns the next response to an admin request.
-    pub fn poll_admin(&mut self) -> Option<(AdminTicket, Result<AdminAnswer, AdminError>)> {
-        self.desk.answers.pop_front()
+    pub fn poll_admin(&mut self) -> Option<(AdminTicket, Result<AdminResponse, AdminError>)> {
+        self.admin_requests.responses.pop_front()
     }
 
     fn put_group(
@@ -343,14 +353,16 @@ impl KeyServer {
     ) -> AdminTicket {
         let known = self.state.group(policy.group_id);
         match known.filter(|group| group.policy.name == policy.name && group.rekey_sa.is_some()) {
-            Some(_) => self.want_for_admin(policy.group_id, Change::Policy(Box::new(policy))),
+            Some(_) => {
+                self.queue_admin_change(policy.group_id, KeyChange::Policy(Box::new(policy)))
+            }
             None => self.propose_for_admin(now, Action::PutGroup(Box::new(policy)), entropy),
         }
     }
 
-    fn want_for_admin(&mut self, group_id: u32, change: Change) -> AdminTicket {
-        let ticket = self.desk.issue(None);
-        self.want(group_id, change, Some(ticket));
+    fn queue_admin_change(&mut self, group_id: u32, change: KeyChange) -> AdminTicket {
+        let ticket = self.admin_requests.issue_ticket(None);
+        self.queue_change(group_id, change, Some(ticket));
         ticket
     }
 
@@ -361,17 +373,17 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) -> AdminTicket {
         let key = self.propose(now, action, entropy);
-        self.desk.issue(Some(key))
+        self.admin_requests.issue_ticket(Some(key))
     }
 
-    fn group_of(&self, name: &str) -> Result<(u32, &Group), AdminError> {
+    fn find_group(&self, name: &str) -> Result<(u32, &Group), AdminError> {
         self.state
-            .group_named(name)
+            .group_by_name(name)
             .ok_or_else(|| AdminError::GroupNotFound(name.to_owned()))
     }
 }
 
-fn set_signing_key(
+fn signing_key_action(
     policy: &GroupPolicy,
     label: String,
     private_key: SecretBytes,

@@ -6,7 +6,7 @@
 //! [`crate::registration::authorise`] then checks each registration against its own group.
 
 use crds::policy::RegistrationPolicy;
-use gikev2::responder::Admission;
+use gikev2::responder::AdmissionSettings;
 
 use super::KeyServer;
 use crate::ike_proposal::ike_proposal;
@@ -15,8 +15,8 @@ use crate::state::State;
 impl KeyServer {
     /// Updates the admission settings of the IKE and GDOI responders from the active group
     /// policies.
-    pub(super) fn follow_policies(&mut self) {
-        let admission = admission(&self.state);
+    pub(super) fn update_admission(&mut self) {
+        let admission = merged_admission(&self.state);
         if let Some(gdoi) = &mut self.gdoi {
             gdoi.responder.set_limits(gdoi_limits(&admission));
         }
@@ -26,19 +26,19 @@ impl KeyServer {
 
 /// Converts the IKE admission settings to limits for the GDOI responder, which counts its
 /// registrations separately.
-fn gdoi_limits(admission: &Admission) -> gdoi::responder::Limits {
-    let all = gdoi::responder::Limits::default();
-    let share = |places: usize| places * usize::from(admission.threshold_percent) / 100;
+fn gdoi_limits(admission: &AdmissionSettings) -> gdoi::responder::Limits {
+    let defaults = gdoi::responder::Limits::default();
+    let scale = |capacity: usize| capacity * usize::from(admission.threshold_percent) / 100;
     gdoi::responder::Limits {
-        half_open: share(all.half_open).min(admission.registrations),
-        associations: share(all.associations),
-        ..all
+        max_half_open: scale(defaults.max_half_open).min(admission.max_registrations),
+        max_associations: scale(defaults.max_associations),
+        ..defaults
     }
 }
 
 /// Returns the admission settings for registrations whose group is not known yet.
-fn admission(state: &State) -> Admission {
-    let unsaid = RegistrationPolicy::default();
+fn merged_admission(state: &State) -> AdmissionSettings {
+    let default_policy = RegistrationPolicy::default();
     let mut policies: Vec<&RegistrationPolicy> = state
         .groups()
         .values()
@@ -47,7 +47,7 @@ fn admission(state: &State) -> Admission {
     if policies.is_empty() {
         // Use the default policy, so that a member can authenticate and learn that its group does
         // not exist.
-        policies.push(&unsaid);
+        policies.push(&default_policy);
     }
     let mut proposals = Vec::new();
     for proposal in policies.iter().flat_map(|policy| &policy.proposals) {
@@ -57,14 +57,14 @@ fn admission(state: &State) -> Admission {
         }
     }
     let limits = policies.iter().map(|policy| policy.request_limit);
-    let shares = policies.iter().map(|it| it.resource_threshold_percent);
-    Admission {
+    let thresholds = policies.iter().map(|it| it.resource_threshold_percent);
+    AdmissionSettings {
         proposals,
-        registrations: limits
+        max_registrations: limits
             .filter(|limit| *limit > 0)
             .min()
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX),
-        threshold_percent: shares.min().unwrap_or(100),
+        threshold_percent: thresholds.min().unwrap_or(100),
     }
 }

@@ -7,95 +7,100 @@ use std::time::{Duration, Instant};
 use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
-use super::admin::{AdminAnswer, AdminError, AdminTicket};
-use super::proposals::Proposals;
-use super::replication_wait::HeldBack;
+use super::admin::{AdminError, AdminResponse, AdminTicket};
+use super::proposals::ProposalQueue;
+use super::replication_wait::ReplicationQueue;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
-use crate::outcome::{Outcome, Refused};
-use crate::rekey::delivery::Delivery;
-use crate::rekey::plan::{Change, Planner};
-use crate::rekey::schedule::{self, Need};
-use crate::state::command::{Action, CommandKey, Excluded};
+use crate::outcome::{CommandError, Outcome};
+use crate::rekey::delivery::RekeyDelivery;
+use crate::rekey::plan::{KeyChange, RekeyPlanner};
+use crate::rekey::schedule::{self, RekeyTask};
+use crate::state::command::{Action, CommandKey, ExcludedMember};
 use crate::state::group::Group;
 
 /// Maximum time to wait for the remaining members to receive the new KEK after an eviction, before
 /// new traffic keys are sent.
-const EVICTION_PATIENCE_MS: u64 = 500;
+const EVICTION_KEK_TIMEOUT_MS: u64 = 500;
 /// Delay before a failed rekey plan is retried.
-pub(super) const PLAN_RETRY: Duration = Duration::from_secs(5);
+pub(super) const PLAN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time that the caller has to generate a signing key before the key is requested again.
-const SIGNING_KEY_PATIENCE: Duration = Duration::from_secs(120);
+const SIGNING_KEY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The primary's pending key changes and deliveries for one group. Not replicated: a new primary
 /// rebuilds this from the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct GroupWork {
-    wanted: VecDeque<Wanted>,
-    in_flight: Option<InFlight>,
+    queued: VecDeque<QueuedChange>,
+    in_flight: Option<InFlightChange>,
     /// Rekeys whose delivery waits for replication to the other key servers.
-    pub(super) held: HeldBack,
-    pub(super) delivery: Delivery,
+    pub(super) awaiting_replication: ReplicationQueue,
+    pub(super) delivery: RekeyDelivery,
     retry_at: Option<Instant>,
-    pub(super) signing_key_asked: Option<Instant>,
+    pub(super) signing_key_requested_at: Option<Instant>,
     pub(super) all_acknowledged: bool,
     /// Registration IDs of the members that may lack the active access list, or `None` if unknown.
-    pub(super) without_list: Option<BTreeSet<u64>>,
+    pub(super) missing_access_list: Option<BTreeSet<u64>>,
     /// Number of the first rekey under the active access list.
-    pub(super) list_since: u64,
+    pub(super) access_list_first_rekey: u64,
     /// The pending command that removes members with expired certificates.
-    pub(super) expiring: Option<CommandKey>,
+    pub(super) expiry_command: Option<CommandKey>,
     /// Members that were removed because their certificate expired. The next KEK rekey is also sent
     /// to them, to notify them of their exclusion.
-    pub(super) expired: Vec<Excluded>,
+    pub(super) expired: Vec<ExcludedMember>,
     /// Whether any member in `expired` may know the GDOI KEK.
     pub(super) expired_knows_gdoi_kek: bool,
 }
 
 /// A queued key change, with the ticket of the admin request that is waiting for it, if any.
 #[derive(Debug, Clone)]
-struct Wanted {
-    change: Change,
+struct QueuedChange {
+    change: KeyChange,
     ticket: Option<AdminTicket>,
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct InFlightChange {
     key: CommandKey,
-    wanted: Option<Wanted>,
+    request: Option<QueuedChange>,
 }
 
 impl GroupWork {
     /// Returns whether every rekey has been delivered or abandoned.
     pub(super) fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.delivery.is_idle()
+        self.awaiting_replication.is_empty() && self.delivery.is_idle()
     }
 
     /// Stops sending all rekeys.
     pub(super) fn stop_deliveries(&mut self) {
-        self.held = HeldBack::default();
+        self.awaiting_replication = ReplicationQueue::default();
         self.delivery.clear();
     }
 
     /// Returns whether a change has been proposed but not applied yet.
-    fn is_in_flight(&self, proposals: &Proposals) -> bool {
+    fn is_in_flight(&self, proposals: &ProposalQueue) -> bool {
         let in_flight = self.in_flight.as_ref();
         in_flight.is_some_and(|it| proposals.contains(&it.key))
     }
 
     /// Returns whether every member of `group` is known to have the active access list.
-    fn all_have_list(&self, group: &Group) -> bool {
-        let without = self.without_list.as_ref();
-        without.is_some_and(|ids| ids.iter().all(|id| group.members.get(*id).is_none()))
+    fn all_have_access_list(&self, group: &Group) -> bool {
+        let missing = self.missing_access_list.as_ref();
+        missing.is_some_and(|ids| ids.iter().all(|id| group.members.get(*id).is_none()))
     }
 }
 
 impl KeyServer {
     /// Queues a key change. `ticket` identifies the admin request to respond to, if any.
-    pub(super) fn want(&mut self, group_id: u32, change: Change, ticket: Option<AdminTicket>) {
-        self.agenda.look_at_all();
+    pub(super) fn queue_change(
+        &mut self,
+        group_id: u32,
+        change: KeyChange,
+        ticket: Option<AdminTicket>,
+    ) {
+        self.timers.request_full_scan();
         let work = self.work.entry(group_id).or_default();
-        work.wanted.push_back(Wanted { change, ticket });
+        work.queued.push_back(QueuedChange { change, ticket });
     }
 
     /// Starts the next queued or scheduled change in each of `groups` that has no change in flight.
@@ -107,7 +112,8 @@ impl KeyServer {
     ) {
         for group_id in groups {
             self.start_change(now, *group_id, entropy);
-            self.agenda.set(*group_id, self.change_due(now, *group_id));
+            self.timers
+                .set(*group_id, self.change_due_time(now, *group_id));
         }
     }
 
@@ -123,17 +129,24 @@ impl KeyServer {
         let Some(group) = self.state.group(group_id) else {
             return;
         };
-        let wanted = work.wanted.pop_front_if(|_| group.accepts_changes());
-        if wanted.is_none() && self.change_due(now, group_id).is_none_or(|due| due > now) {
+        let request = work.queued.pop_front_if(|_| group.accepts_changes());
+        if request.is_none()
+            && self
+                .change_due_time(now, group_id)
+                .is_none_or(|due| due > now)
+        {
             return;
         }
-        let scheduled = self.scheduled(now, group_id);
-        let ahead = self.doubts.ahead(group_id).unwrap_or_default();
-        let change = match (&wanted, schedule::next(group, self.clock.read(now))) {
-            (Some(wanted), _) => wanted.change.clone(),
-            (None, _) if scheduled.is_none_or(|due| due > now) => Change::Time { ahead },
-            (None, Some((_, Need::SigningKey))) => {
-                self.work.entry(group_id).or_default().signing_key_asked = Some(now);
+        let scheduled = self.scheduled_change_time(now, group_id);
+        let ahead = self.clock_resyncs.max_skew(group_id).unwrap_or_default();
+        let change = match (&request, schedule::next_task(group, self.clock.read(now))) {
+            (Some(request), _) => request.change.clone(),
+            (None, _) if scheduled.is_none_or(|due| due > now) => KeyChange::ResyncTime { ahead },
+            (None, Some((_, RekeyTask::GenerateSigningKey))) => {
+                self.work
+                    .entry(group_id)
+                    .or_default()
+                    .signing_key_requested_at = Some(now);
                 self.audit.push_back(AuditEvent::SigningKeyNeeded {
                     group_id,
                     group: group.policy.name.clone(),
@@ -141,58 +154,60 @@ impl KeyServer {
                 });
                 return;
             }
-            (None, Some((_, need))) => Change::Due(need),
+            (None, Some((_, task))) => KeyChange::Scheduled(task),
             (None, None) => return,
         };
-        if let Change::Evict { identity, .. } = &change
+        if let KeyChange::Evict { identity, .. } = &change
             && group.members.by_identity(identity).is_none()
         {
-            let key = self.record_absent(now, group_id, identity.clone(), entropy);
-            self.work.entry(group_id).or_default().in_flight = Some(InFlight { key, wanted });
+            let key = self.register_placeholder(now, group_id, identity.clone(), entropy);
+            self.work.entry(group_id).or_default().in_flight =
+                Some(InFlightChange { key, request });
             return;
         }
-        self.plan(now, group_id, &change, wanted, entropy);
+        self.plan_and_propose(now, group_id, &change, request, entropy);
     }
 
     /// Returns a planner for the present state of a group.
-    pub(super) fn planner(&self, now: Instant, group_id: u32) -> Planner<'_> {
+    pub(super) fn planner(&self, now: Instant, group_id: u32) -> RekeyPlanner<'_> {
         let work = self.work.get(&group_id);
         let group = self.state.group(group_id);
-        Planner {
+        RekeyPlanner {
             state: &self.state,
             group_id,
             time: self.group_time(now),
-            fragment_size: self.own.fragment_size,
+            fragment_size: self.endpoint.fragment_size,
             all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
-            all_have_list: work
+            all_have_access_list: work
                 .zip(group)
-                .is_some_and(|(work, group)| work.all_have_list(group)),
+                .is_some_and(|(work, group)| work.all_have_access_list(group)),
         }
     }
 
-    fn plan(
+    fn plan_and_propose(
         &mut self,
         now: Instant,
         group_id: u32,
-        change: &Change,
-        wanted: Option<Wanted>,
+        change: &KeyChange,
+        request: Option<QueuedChange>,
         entropy: &mut dyn Entropy,
     ) {
         match self.planner(now, group_id).plan(change, entropy) {
             Ok(Some(rekey)) => {
                 let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
-                self.work.entry(group_id).or_default().in_flight = Some(InFlight { key, wanted });
+                self.work.entry(group_id).or_default().in_flight =
+                    Some(InFlightChange { key, request });
             }
             Ok(None) => {
-                if let Some(ticket) = wanted.and_then(|wanted| wanted.ticket) {
-                    self.desk.answer(ticket, Ok(AdminAnswer::Done));
+                if let Some(ticket) = request.and_then(|request| request.ticket) {
+                    self.admin_requests.respond(ticket, Ok(AdminResponse::Done));
                 }
             }
             Err(error) => {
-                self.work.entry(group_id).or_default().retry_at = Some(now + PLAN_RETRY);
-                if let Some(ticket) = wanted.and_then(|wanted| wanted.ticket) {
-                    self.desk
-                        .answer(ticket, Err(AdminError::Plan(error.to_string())));
+                self.work.entry(group_id).or_default().retry_at = Some(now + PLAN_RETRY_DELAY);
+                if let Some(ticket) = request.and_then(|request| request.ticket) {
+                    self.admin_requests
+                        .respond(ticket, Err(AdminError::Plan(error.to_string())));
                 }
                 self.audit.push_back(AuditEvent::PlanFailed {
                     group: self.group_name(group_id),
@@ -204,13 +219,13 @@ impl KeyServer {
 
     /// Returns when a group's next key change or pseudotime resync is due. Returns `None` if
     /// nothing is scheduled or a change is in flight.
-    fn change_due(&self, now: Instant, group_id: u32) -> Option<Instant> {
-        let scheduled = self.scheduled(now, group_id)?;
+    fn change_due_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
+        let scheduled = self.scheduled_change_time(now, group_id)?;
         let ready = self
             .state
             .group(group_id)
             .is_some_and(Group::accepts_changes);
-        if !ready || self.doubts.ahead(group_id).is_none() {
+        if !ready || self.clock_resyncs.max_skew(group_id).is_none() {
             return Some(scheduled);
         }
         let retry = self.work.get(&group_id).and_then(|work| work.retry_at);
@@ -218,28 +233,28 @@ impl KeyServer {
     }
 
     /// Returns when a group's next scheduled or queued change is due, ignoring pseudotime resyncs.
-    fn scheduled(&self, now: Instant, group_id: u32) -> Option<Instant> {
+    fn scheduled_change_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
         if work.is_some_and(|work| work.is_in_flight(&self.proposals)) {
             return None;
         }
-        let (due, need) = schedule::next(group, self.clock.read(now))?;
+        let (due, task) = schedule::next_task(group, self.clock.read(now))?;
         let mut due = self.clock.instant_of(now, due);
         if let Some(work) = work {
-            if need == Need::EvictionTrafficKeys
+            if task == RekeyTask::EvictionTrafficKeys
                 && !work.is_idle()
                 && let Some(sent) = group.sent.last()
             {
-                let patience = sent.committed.plus_millis(EVICTION_PATIENCE_MS);
-                due = due.max(self.clock.instant_of(now, patience));
+                let deadline = sent.committed.plus_millis(EVICTION_KEK_TIMEOUT_MS);
+                due = due.max(self.clock.instant_of(now, deadline));
             }
-            if need == Need::SigningKey
-                && let Some(asked) = work.signing_key_asked
+            if task == RekeyTask::GenerateSigningKey
+                && let Some(requested_at) = work.signing_key_requested_at
             {
-                due = due.max(asked + SIGNING_KEY_PATIENCE);
+                due = due.max(requested_at + SIGNING_KEY_TIMEOUT);
             }
-            if !work.wanted.is_empty() && group.accepts_changes() {
+            if !work.queued.is_empty() && group.accepts_changes() {
                 due = now;
             }
             due = due.max(work.retry_at.unwrap_or(due));
@@ -248,11 +263,11 @@ impl KeyServer {
     }
 
     /// Returns when the earliest change of any group is due.
-    pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_change_time(&self, now: Instant) -> Option<Instant> {
         if self.role != Role::Primary {
             return None;
         }
-        self.agenda.next(now)
+        self.timers.next_deadline(now)
     }
 
     /// Drops the pending changes of a deleted group and fails their admin requests.
@@ -260,47 +275,52 @@ impl KeyServer {
         let Some(work) = self.work.remove(&group_id) else {
             return;
         };
-        let in_flight = work.in_flight.and_then(|in_flight| in_flight.wanted);
-        let wanted = work.wanted.into_iter().chain(in_flight);
-        for ticket in wanted.filter_map(|wanted| wanted.ticket) {
-            let gone = AdminError::Refused(Refused::GroupNotFound);
-            self.desk.answer(ticket, Err(gone));
+        let in_flight = work.in_flight.and_then(|in_flight| in_flight.request);
+        let request = work.queued.into_iter().chain(in_flight);
+        for ticket in request.filter_map(|request| request.ticket) {
+            let error = AdminError::Rejected(CommandError::GroupNotFound);
+            self.admin_requests.respond(ticket, Err(error));
         }
     }
 
     /// Handles the outcome of an in-flight change: requeues the change or responds to its admin
     /// request.
-    pub(super) fn settle_change(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
+    pub(super) fn handle_change_outcome(
+        &mut self,
+        group_id: u32,
+        key: &CommandKey,
+        outcome: &Outcome,
+    ) {
         let Some(work) = self.work.get_mut(&group_id) else {
             return;
         };
         let in_flight = work.in_flight.take_if(|in_flight| in_flight.key == *key);
-        let Some(wanted) = in_flight.and_then(|in_flight| in_flight.wanted) else {
+        let Some(request) = in_flight.and_then(|in_flight| in_flight.request) else {
             return;
         };
-        let answer = match outcome {
+        let response = match outcome {
             // Requeue the change. Either it was planned against an outdated state, or a placeholder
             // was just registered and can now be evicted.
             Outcome::Superseded
-            | Outcome::Refused(Refused::SpiTaken)
+            | Outcome::Refused(CommandError::SpiTaken)
             | Outcome::Registered { .. } => {
-                work.wanted.push_front(wanted);
+                work.queued.push_front(request);
                 return;
             }
             // The member was already evicted while this request was queued.
-            Outcome::Refused(Refused::Evicted) => Ok(self.evicted_before(group_id)),
+            Outcome::Refused(CommandError::Evicted) => Ok(self.already_evicted_response(group_id)),
             Outcome::Rekeyed { generation, number } => {
-                let sent = number.and_then(|number| self.sent(group_id, number));
-                Ok(AdminAnswer::Rekeyed(RekeyAccepted {
+                let sent = number.and_then(|number| self.sent_rekey(group_id, number));
+                Ok(AdminResponse::Rekeyed(RekeyAccepted {
                     generation: *generation,
                     members: sent.map_or(0, |sent| sent.addressed),
                 }))
             }
-            Outcome::Done | Outcome::SenderIdsSetAside { .. } => Ok(AdminAnswer::Done),
-            Outcome::Refused(refused) => Err(AdminError::Refused(*refused)),
+            Outcome::Done | Outcome::SenderIdsSetAside { .. } => Ok(AdminResponse::Done),
+            Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
         };
-        if let Some(ticket) = wanted.ticket {
-            self.desk.answer(ticket, answer);
+        if let Some(ticket) = request.ticket {
+            self.admin_requests.respond(ticket, response);
         }
     }
 }

@@ -24,17 +24,17 @@ impl KeyServer {
         self.state = State::decode(snapshot)?;
         self.applied_index = index;
         let (time, unix_ms) = (self.state.time(), self.state.unix_ms());
-        self.clock = LogClock::new(now, self.unix.read(now), time, unix_ms);
+        self.clock = LogClock::new(now, self.unix_clock.read(now), time, unix_ms);
         if self.role != Role::NoQuorum {
             // The role is already known, so subsequent commands are live and not replayed from
             // disk.
-            self.clock.change_primary();
+            self.clock.handle_primary_change();
         }
-        self.follow_policies();
+        self.update_admission();
         self.work.clear();
-        self.agenda.look_at_all();
-        for asked in self.emergency.forget_blocks() {
-            self.proposals.withdraw(&asked);
+        self.timers.request_full_scan();
+        for reservation in self.degraded.discard_reservations() {
+            self.proposals.withdraw(&reservation);
         }
         if self.accepts_commands() {
             self.resume_deliveries(now);
@@ -51,35 +51,35 @@ impl KeyServer {
         command: &Command,
         entropy: &mut dyn Entropy,
     ) -> Outcome {
-        let repeated = self.state.outcome_of(&command.key).is_some();
-        let excluded = self.excluded_by(command);
-        let ending = self.ending_delivery(&command.action);
+        let is_duplicate = self.state.cached_outcome(&command.key).is_some();
+        let excluded = self.excluded_identities(command);
+        let finishing = self.delivery_finished_by(&command.action);
         let outcome = self.state.apply(command);
         if matches!(
             command.action,
             Action::PutGroup(_) | Action::DeleteGroup { .. } | Action::Rekey(_)
         ) {
-            self.follow_policies();
+            self.update_admission();
         }
         if let Some(group_id) = command.action.group_id() {
-            self.agenda.set(group_id, Some(now));
+            self.timers.set(group_id, Some(now));
         }
         self.applied_index = index;
-        if command.has_time() {
+        if command.has_timestamp() {
             self.observe_time(now, command);
         }
-        let own = self.proposals.settle(&command.key);
-        if own {
+        let is_own = self.proposals.mark_applied(&command.key);
+        if is_own {
             self.handle_own_command(command, &outcome);
         }
-        if !repeated || own {
-            self.follow_up(now, command, &outcome, !repeated, excluded, entropy);
+        if !is_duplicate || is_own {
+            self.run_side_effects(now, command, &outcome, !is_duplicate, excluded, entropy);
         }
-        if let Some(ended) = ending {
-            self.finish_delivery(now, &ended, own, entropy);
+        if let Some(finished) = finishing {
+            self.finish_delivery(now, &finished, is_own, entropy);
         }
         if matches!(command.action, Action::PutGroup(_) | Action::Rekey(_)) {
-            self.judge_early(now, entropy);
+            self.retry_deferred_registrations(now, entropy);
         }
         self.advance(now, entropy);
         outcome
@@ -88,29 +88,32 @@ impl KeyServer {
     /// Updates the estimate of replicated time from a command that was just applied.
     fn observe_time(&mut self, now: Instant, command: &Command) {
         self.applied_at = now;
-        if command.proposer == self.own.name {
+        if command.proposer == self.endpoint.name {
             let age = self.clock.read(now).millis_since(command.time);
-            let made = now.checked_sub(Duration::from_millis(age));
-            self.spoke_at = self.spoke_at.max(made.unwrap_or(self.spoke_at));
+            let created_at = now.checked_sub(Duration::from_millis(age));
+            self.last_own_command_at = self
+                .last_own_command_at
+                .max(created_at.unwrap_or(self.last_own_command_at));
         }
         // Synchronise only to the current primary. A command from an earlier primary or from
         // another secondary may be old.
-        let follows = matches!(&self.role, Role::Secondary { primary: Some(primary) }
+        let from_primary = matches!(&self.role, Role::Secondary { primary: Some(primary) }
             if *primary == command.proposer);
-        let age_ms = self.unix.read(now).checked_sub(command.unix_ms);
-        self.clock.observe(now, self.state.time(), follows, age_ms);
+        let age_ms = self.unix_clock.read(now).checked_sub(command.unix_ms);
+        self.clock
+            .observe(now, self.state.time(), from_primary, age_ms);
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
     }
 
     /// Runs the local side effects of an applied command. `first_apply` is false for a duplicate
     /// command. `excluded` is the result of [`Self::excluded_identities`] from before the command
     /// was applied.
-    fn follow_up(
+    fn run_side_effects(
         &mut self,
         now: Instant,
         command: &Command,
         outcome: &Outcome,
-        first: bool,
+        first_apply: bool,
         excluded: Vec<String>,
         entropy: &mut dyn Entropy,
     ) {
@@ -124,36 +127,37 @@ impl KeyServer {
                     registration_id,
                 } = outcome
                 {
-                    if first {
-                        let (time, pace) = (self.state.time(), &mut self.registrations.pace);
-                        pace.count(time, register.group_id, &register.identity);
-                        let ends = &mut self.certificate_ends;
-                        ends.note(&self.role, register, *registration_id);
+                    if first_apply {
+                        let (time, rate_limiter) =
+                            (self.state.time(), &mut self.registrations.rate_limiter);
+                        rate_limiter.record(time, register.group_id, &register.identity);
+                        let expiries = &mut self.certificate_expiries;
+                        expiries.track_registration(&self.role, register, *registration_id);
                     }
                     if let Some(replaced) = replaced {
                         if let Some(work) = self.work.get_mut(&register.group_id) {
-                            work.delivery.handle_replaced(now, *replaced);
+                            work.delivery.handle_reregistration(now, *replaced);
                         }
                         self.acknowledged_at.remove(replaced);
                     }
                 }
-                self.answer_registration(now, &command.key, outcome, entropy);
-                self.settle_change(register.group_id, &command.key, outcome);
+                self.complete_registration(now, &command.key, outcome, entropy);
+                self.handle_change_outcome(register.group_id, &command.key, outcome);
             }
             Action::Rekey(rekey) => {
                 if matches!(outcome, Outcome::Rekeyed { .. }) {
-                    self.doubts.settle(rekey.group_id);
+                    self.clock_resyncs.clear(rekey.group_id);
                 }
-                if first {
-                    self.announce(now, rekey, outcome, excluded);
+                if first_apply {
+                    self.handle_committed_rekey(now, rekey, outcome, excluded);
                 }
-                self.settle_change(rekey.group_id, &command.key, outcome);
+                self.handle_change_outcome(rekey.group_id, &command.key, outcome);
             }
             Action::RemoveMembers {
                 group_id,
                 registration_ids,
             } => {
-                if first {
+                if first_apply {
                     let group = self.group_name(*group_id);
                     self.audit.push_back(AuditEvent::Removed {
                         group,
@@ -164,28 +168,31 @@ impl KeyServer {
                     }
                 }
                 let work = self.work.get_mut(group_id);
-                let expiring = work.and_then(|it| it.expiring.take_if(|key| *key == command.key));
+                let expiring =
+                    work.and_then(|it| it.expiry_command.take_if(|key| *key == command.key));
                 if expiring.is_some() {
-                    self.replace_keys_of_expired(*group_id);
+                    self.rekey_after_certificate_expiry(*group_id);
                 }
-                self.desk.settle(&command.key, outcome);
+                self.admin_requests.handle_applied(&command.key, outcome);
             }
             Action::SetSenderIdsAside { group_id, .. } => {
-                self.take_set_aside(*group_id, &command.key, outcome);
+                self.handle_reservation_outcome(*group_id, &command.key, outcome);
             }
             Action::DeleteGroup { group_id } => {
-                self.doubts.settle(*group_id);
+                self.clock_resyncs.clear(*group_id);
                 self.abandon_changes(*group_id);
-                self.emergency.forget_group(*group_id);
-                self.desk.settle(&command.key, outcome);
+                self.degraded.remove_group(*group_id);
+                self.admin_requests.handle_applied(&command.key, outcome);
             }
             Action::SetSigningKey(change) => {
                 if let Some(work) = self.work.get_mut(&change.group_id) {
-                    work.signing_key_asked = None;
+                    work.signing_key_requested_at = None;
                 }
-                self.desk.settle(&command.key, outcome);
+                self.admin_requests.handle_applied(&command.key, outcome);
             }
-            Action::PutGroup(_) | Action::Admit { .. } => self.desk.settle(&command.key, outcome),
+            Action::PutGroup(_) | Action::Admit { .. } => {
+                self.admin_requests.handle_applied(&command.key, outcome)
+            }
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
 use crds::policy::RekeyTransport;
-use gikev2::exchange::datagram::with_marker;
+use gikev2::exchange::datagram::add_non_esp_marker;
 use gikev2::{Entropy, Transmit};
 
 use super::changes::GroupWork;
@@ -19,7 +19,7 @@ use crate::state::sent_rekeys::SentRekey;
 
 /// Returns whether a rekey carries traffic keys. Only the acknowledgement of such a rekey shows
 /// that a member has the traffic keys.
-const fn tells_traffic_keys(sent: &SentRekey) -> bool {
+const fn carries_traffic_keys(sent: &SentRekey) -> bool {
     !matches!(
         sent.reason,
         RekeyReason::KeyEncryptionKey | RekeyReason::Eviction
@@ -27,38 +27,50 @@ const fn tells_traffic_keys(sent: &SentRekey) -> bool {
 }
 
 /// A rekey that the command being applied marks as delivered.
-pub(super) struct EndedDelivery {
+pub(super) struct FinishedDelivery {
     group_id: u32,
     sent: SentRekey,
-    silent: Vec<u64>,
+    unacknowledged: Vec<u64>,
 }
 
 impl GroupWork {
     /// Updates the set of members that may lack the access list after `sent` was delivered. A
     /// member that acknowledged `sent` has the list, because a rekey only omits the list if all
     /// members already have it.
-    fn note_list(&mut self, group: &Group, sent: &SentRekey, silent: &[u64]) {
+    fn update_missing_access_list(
+        &mut self,
+        group: &Group,
+        sent: &SentRekey,
+        unacknowledged: &[u64],
+    ) {
         if sent.transport != RekeyTransport::Unicast
-            || sent.number < self.list_since
-            || self.without_list.as_ref().is_some_and(BTreeSet::is_empty)
+            || sent.number < self.access_list_first_rekey
+            || self
+                .missing_access_list
+                .as_ref()
+                .is_some_and(BTreeSet::is_empty)
         {
             return;
         }
-        let members = group.members.iter().filter(|it| sent.addresses(it));
-        let cannot_tell = members.filter(|member| !member.acknowledges);
-        let cannot_tell = cannot_tell.map(|member| member.registration_id);
-        let mut without: BTreeSet<u64> = silent.iter().copied().chain(cannot_tell).collect();
-        if let Some(before) = &self.without_list {
-            without.retain(|id| before.contains(id));
+        let members = group.members.iter().filter(|it| sent.has_recipient(it));
+        let without_ack_support = members.filter(|member| !member.acknowledges);
+        let without_ack_support = without_ack_support.map(|member| member.registration_id);
+        let mut missing: BTreeSet<u64> = unacknowledged
+            .iter()
+            .copied()
+            .chain(without_ack_support)
+            .collect();
+        if let Some(previous) = &self.missing_access_list {
+            missing.retain(|id| previous.contains(id));
         }
-        self.without_list = Some(without);
+        self.missing_access_list = Some(missing);
     }
 }
 
 impl KeyServer {
     /// Returns the identities of the members that `command` excludes. Call this before applying the
     /// command, which removes them from the member table.
-    pub(super) fn excluded_by(&self, command: &Command) -> Vec<String> {
+    pub(super) fn excluded_identities(&self, command: &Command) -> Vec<String> {
         let Action::Rekey(rekey) = &command.action else {
             return Vec::new();
         };
@@ -72,7 +84,7 @@ impl KeyServer {
 
     /// Emits the audit event for a committed rekey and, on the primary, queues its delivery.
     /// `evicted` lists the identities that the rekey excludes.
-    pub(super) fn announce(
+    pub(super) fn handle_committed_rekey(
         &mut self,
         now: Instant,
         rekey: &Rekey,
@@ -100,10 +112,10 @@ impl KeyServer {
             datagrams: sent.message.datagrams.len(),
             evicted,
         });
-        if self.role != Role::Primary || self.awaits_reset(rekey.group_id) {
+        if self.role != Role::Primary || self.is_reset_pending(rekey.group_id) {
             return;
         }
-        let mut told = Vec::new();
+        let mut exclusion_notices = Vec::new();
         if sent.transport == RekeyTransport::Unicast {
             let work = self.work.get_mut(&rekey.group_id);
             let work = work.filter(|_| rekey.rekey_sa.is_some());
@@ -112,18 +124,23 @@ impl KeyServer {
             // is no longer known. Members ignore datagrams of the other protocol.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded().chain(&expired) {
-                told.extend(self.addressed(it.remote, it.local, datagrams));
+                exclusion_notices.extend(self.build_transmits(it.remote, it.local, datagrams));
             }
         }
         let work = self.work.entry(rekey.group_id).or_default();
-        if !sent.delivered && tells_traffic_keys(sent) {
+        if !sent.delivered && carries_traffic_keys(sent) {
             work.all_acknowledged = false;
         }
         if rekey.policy.is_some() {
-            (work.without_list, work.list_since) = (None, *number);
+            (work.missing_access_list, work.access_list_first_rekey) = (None, *number);
         }
-        work.held
-            .add(now, *number, self.applied_index, &group.policy, told);
+        work.awaiting_replication.push(
+            now,
+            *number,
+            self.applied_index,
+            &group.policy,
+            exclusion_notices,
+        );
     }
 
     /// Restarts all unfinished rekey deliveries after this key server became the primary.
@@ -134,18 +151,18 @@ impl KeyServer {
             // carried no traffic keys, or members may not send acknowledgements.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
-            work.without_list = last.is_none().then(BTreeSet::new);
-            work.list_since = last.map_or(0, |sent| sent.number);
+            work.missing_access_list = last.is_none().then(BTreeSet::new);
+            work.access_list_first_rekey = last.map_or(0, |sent| sent.number);
             for sent in group.sent.undelivered() {
                 let index = self.applied_index;
-                work.held
-                    .add(now, sent.number, index, &group.policy, Vec::new());
+                work.awaiting_replication
+                    .push(now, sent.number, index, &group.policy, Vec::new());
             }
         }
     }
 
     /// Sends the due transmissions of all rekeys that are being delivered.
-    pub(super) fn deliver(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn deliver_rekeys(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let busy = self.work.iter().filter(|(_, work)| !work.is_idle());
         let groups: Vec<u32> = busy.map(|(group_id, _)| *group_id).collect();
         for group_id in groups {
@@ -155,8 +172,11 @@ impl KeyServer {
             let Some(work) = self.work.get_mut(&group_id) else {
                 continue;
             };
-            while let Some(held) = work.held.next(now, self.replicated) {
-                self.transmits.extend(held.told);
+            while let Some(held) = work
+                .awaiting_replication
+                .pop_ready(now, self.replicated_index)
+            {
+                self.transmits.extend(held.exclusion_notices);
                 let sent = group.sent.get(held.number);
                 if let Some(sent) = sent.filter(|sent| !sent.delivered) {
                     work.delivery.begin(now, sent, group);
@@ -165,21 +185,21 @@ impl KeyServer {
             let mut delivery = std::mem::take(&mut work.delivery);
             let mut outgoing = Vec::new();
             let finished = delivery.handle_timeout(now, group, &mut |recipient, sent| {
-                outgoing.extend(self.datagrams(&recipient, sent));
+                outgoing.extend(self.rekey_transmits(&recipient, sent));
             });
             self.transmits.extend(outgoing);
             if let Some(work) = self.work.get_mut(&group_id) {
                 work.delivery = delivery;
             }
             if !finished.is_empty() {
-                self.agenda.set(group_id, Some(now));
+                self.timers.set(group_id, Some(now));
             }
-            for over in finished {
-                if self.sent(group_id, over.number).is_some() {
+            for report in finished {
+                if self.sent_rekey(group_id, report.number).is_some() {
                     let action = Action::Delivered {
                         group_id,
-                        number: over.number,
-                        silent: over.silent,
+                        number: report.number,
+                        silent: report.unacknowledged,
                     };
                     self.propose(now, action, entropy);
                 }
@@ -187,16 +207,16 @@ impl KeyServer {
         }
     }
 
-    fn datagrams(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
+    fn rekey_transmits(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
         let datagrams = &sent.message.datagrams;
         match (recipient, &sent.transport) {
             (Recipient::Member(member), _) => {
-                let datagrams = sent.message.of(member.speaks_gdoi());
-                self.addressed(member.remote, member.local, datagrams)
+                let datagrams = sent.message.for_protocol(member.uses_gdoi());
+                self.build_transmits(member.remote, member.local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Multicast { address, port, .. }) => {
-                let local = SocketAddr::new(*address, self.own.port);
-                self.addressed(SocketAddr::new(*address, *port), local, datagrams)
+                let local = SocketAddr::new(*address, self.endpoint.port);
+                self.build_transmits(SocketAddr::new(*address, *port), local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Unicast) => Vec::new(),
         }
@@ -205,7 +225,7 @@ impl KeyServer {
     /// Builds the transmits that send `datagrams` to the member at `remote`. `registered_at` is the
     /// address of the key server that the member registered with. Returns nothing for a placeholder
     /// registration.
-    fn addressed<'a>(
+    fn build_transmits<'a>(
         &self,
         remote: SocketAddr,
         registered_at: SocketAddr,
@@ -214,9 +234,12 @@ impl KeyServer {
         if remote.port() == 0 {
             return Vec::new();
         }
-        let own = || self.own.addresses.iter().copied();
-        let same = own().find(|own| *own == registered_at.ip());
-        let source = same.or_else(|| own().find(|own| own.is_ipv4() == remote.is_ipv4()));
+        let local_addresses = || self.endpoint.addresses.iter().copied();
+        let exact_match =
+            local_addresses().find(|local_addresses| *local_addresses == registered_at.ip());
+        let source = exact_match.or_else(|| {
+            local_addresses().find(|local_addresses| local_addresses.is_ipv4() == remote.is_ipv4())
+        });
         // Fall back to the unspecified address if there is no local address of this family. The
         // send then fails, and the failure is reported.
         let source = source.unwrap_or(match remote {
@@ -227,32 +250,32 @@ impl KeyServer {
         let transmit = |datagram: &Vec<u8>| Transmit {
             local,
             remote,
-            payload: with_marker(local, remote, datagram.clone()),
+            payload: add_non_esp_marker(local, remote, datagram.clone()),
         };
         datagrams.into_iter().map(transmit).collect()
     }
 
     /// Returns rekey `number` of a group, if the replicated state still has it.
-    pub(super) fn sent(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
+    pub(super) fn sent_rekey(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
         self.state.group(group_id)?.sent.get(number)
     }
 
     /// Returns the rekey that `action` marks as delivered. Call this before applying the action,
     /// which drops the rekey from the state if newer rekeys exist.
-    pub(super) fn ending_delivery(&self, action: &Action) -> Option<EndedDelivery> {
+    pub(super) fn delivery_finished_by(&self, action: &Action) -> Option<FinishedDelivery> {
         let Action::Delivered {
             group_id,
             number,
-            silent,
+            silent: unacknowledged,
         } = action
         else {
             return None;
         };
-        let sent = self.sent(*group_id, *number)?;
-        (!sent.delivered).then(|| EndedDelivery {
+        let sent = self.sent_rekey(*group_id, *number)?;
+        (!sent.delivered).then(|| FinishedDelivery {
             group_id: *group_id,
             sent: sent.clone(),
-            silent: silent.clone(),
+            unacknowledged: unacknowledged.clone(),
         })
     }
 
@@ -261,11 +284,12 @@ impl KeyServer {
     pub(super) fn finish_delivery(
         &mut self,
         now: Instant,
-        ended: &EndedDelivery,
-        own: bool,
+        finished: &FinishedDelivery,
+        sent_by_self: bool,
         entropy: &mut dyn Entropy,
     ) {
-        let (group_id, sent, silent) = (ended.group_id, &ended.sent, &ended.silent);
+        let (group_id, sent, unacknowledged) =
+            (finished.group_id, &finished.sent, &finished.unacknowledged);
         let Some(group) = self.state.group(group_id) else {
             return;
         };
@@ -273,22 +297,26 @@ impl KeyServer {
             group: group.policy.name.clone(),
             message_id: sent.message.message_id,
             addressed: sent.addressed,
-            silent: u32::try_from(silent.len()).unwrap_or(u32::MAX),
-            own,
+            unacknowledged: u32::try_from(unacknowledged.len()).unwrap_or(u32::MAX),
+            sent_by_self,
         });
-        if tells_traffic_keys(sent)
+        if carries_traffic_keys(sent)
             && let Some(work) = self.work.get_mut(&group_id)
         {
-            work.note_list(group, sent, silent);
+            work.update_missing_access_list(group, sent, unacknowledged);
             if group.sent.last().map(|last| last.number) == Some(sent.number) {
                 // A member whose old registration is gone does not count, because re-registering
                 // gives it all keys.
-                let all_told = silent.iter().all(|id| group.members.get(*id).is_none());
+                let all_have_keys = unacknowledged
+                    .iter()
+                    .all(|id| group.members.get(*id).is_none());
                 // Multicast rekeys are not acknowledged, so their arrival is unknown.
                 let unicast = sent.transport == RekeyTransport::Unicast;
-                let mut addressed = group.members.iter().filter(|it| sent.addresses(it));
-                work.all_acknowledged =
-                    all_told && unicast && work.is_idle() && addressed.all(|it| it.acknowledges);
+                let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
+                work.all_acknowledged = all_have_keys
+                    && unicast
+                    && work.is_idle()
+                    && addressed.all(|it| it.acknowledges);
             }
         }
         if self.role != Role::Primary {
@@ -297,7 +325,7 @@ impl KeyServer {
         let threshold = u32::from(group.policy.rekey.eviction_threshold);
         let registration_ids: Vec<u64> = group
             .members
-            .missing()
+            .unresponsive()
             .filter(|member| member.missed_rekeys >= threshold)
             .map(|member| member.registration_id)
             .collect();
@@ -306,9 +334,9 @@ impl KeyServer {
         }
     }
 
-    pub(super) fn next_delivery(&self) -> Option<Instant> {
+    pub(super) fn next_delivery_time(&self) -> Option<Instant> {
         let due = |work: &GroupWork| {
-            let held = work.held.poll_timeout().into_iter();
+            let held = work.awaiting_replication.poll_timeout().into_iter();
             held.chain(work.delivery.poll_timeout()).min()
         };
         self.work.values().filter_map(due).min()

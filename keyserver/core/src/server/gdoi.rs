@@ -12,31 +12,31 @@ use gdoi::phase1::Credentials;
 use gdoi::responder::{
     Config, Event, PreSharedKeys, RegistrationHandle, RegistrationRequest, Responder,
 };
-use gdoi::wire::{ExchangeType, Header, KeyDownload, NotifyType, SenderIds, is_message};
+use gdoi::wire::{ExchangeType, Header, KeyDownload, NotifyType, SenderIds, is_gdoi_message};
 use gikev2::Entropy;
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 
 use super::{KeyServer, Role};
-use crate::audit::{AuditEvent, RefusalCause};
+use crate::audit::{AuditEvent, RejectionCause};
 use crate::gdoi_policy;
 use crate::identity::MemberIdentity;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
-use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
+use crate::state::key_tree::JOIN_ENTROPY_LEN;
 
 /// The GDOI responder and its pending registrations.
-pub(super) struct Gdoi {
+pub(super) struct GdoiServer {
     pub(super) responder: Responder,
     /// Registrations whose member was sent the policy but has not accepted it yet.
-    offered: BTreeMap<RegistrationHandle, Offered>,
+    offered: BTreeMap<RegistrationHandle, PolicyOffer>,
     /// Registrations whose member accepted the policy, keyed by their pending `Register` command.
-    accepted: BTreeMap<CommandKey, (RegistrationHandle, Offered)>,
+    accepted: BTreeMap<CommandKey, (RegistrationHandle, PolicyOffer)>,
 }
 
 /// A policy offer to a GDOI member, with the keys to send once the member accepts.
-struct Offered {
+struct PolicyOffer {
     group_id: u32,
     /// The group's generation at the time of the offer. If the generation changes, `keys` may be
     /// stale.
@@ -53,12 +53,12 @@ impl KeyServer {
         if let Some(gdoi) = &mut self.gdoi {
             return gdoi.responder.set_pre_shared_keys(keys);
         }
-        self.gdoi = Some(Gdoi {
+        self.gdoi = Some(GdoiServer {
             responder: Responder::new(Config::new(keys)),
             offered: BTreeMap::new(),
             accepted: BTreeMap::new(),
         });
-        self.follow_policies();
+        self.update_admission();
     }
 
     /// Enables GDOI certificate authentication with the given certificate and CAs, or disables it
@@ -79,7 +79,8 @@ impl KeyServer {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let message = without_marker(local, remote, datagram).filter(|it| is_message(it));
+        let message =
+            strip_non_esp_marker(local, remote, datagram).filter(|it| is_gdoi_message(it));
         let message = message.filter(|_| {
             let mut groups = self.state.groups().values();
             groups.any(|group| group.policy.registration.gdoi.is_some())
@@ -92,7 +93,8 @@ impl KeyServer {
             self.handle_push_acknowledgement(now, remote, message);
             return true;
         }
-        gdoi.responder.set_unix_time(self.unix.read(now) / 1_000);
+        gdoi.responder
+            .set_unix_time(self.unix_clock.read(now) / 1_000);
         gdoi.responder
             .handle_datagram(now, local, remote, datagram, entropy);
         self.handle_gdoi_events(now, entropy);
@@ -115,14 +117,17 @@ impl KeyServer {
                     self.offer_policy(now, handle, request, entropy);
                 }
                 Event::Accepted { handle, sender_ids } => {
-                    if let Some(offered) = gdoi.offered.remove(&handle) {
-                        self.admit_gdoi(now, handle, offered, sender_ids, entropy);
+                    if let Some(offer) = gdoi.offered.remove(&handle) {
+                        self.propose_gdoi_registration(now, handle, offer, sender_ids, entropy);
                     }
                 }
                 Event::Closed { association, .. } => {
-                    let gone = |handle: &RegistrationHandle| handle.association() == association;
-                    gdoi.offered.retain(|handle, _| !gone(handle));
-                    let withdrawn = gdoi.accepted.extract_if(.., |_, (handle, _)| gone(handle));
+                    let is_closed =
+                        |handle: &RegistrationHandle| handle.association() == association;
+                    gdoi.offered.retain(|handle, _| !is_closed(handle));
+                    let withdrawn = gdoi
+                        .accepted
+                        .extract_if(.., |_, (handle, _)| is_closed(handle));
                     withdrawn.for_each(|(key, _)| self.proposals.withdraw(&key));
                 }
                 Event::Rejected {
@@ -149,110 +154,129 @@ impl KeyServer {
         let certificate = request.certificate.as_ref();
         let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
         let decide = || {
-            let (group_id, group) = self.group_asked_for(&request.group)?;
+            let (group_id, group) = self.find_requested_group(&request.group)?;
             registration::authorise_gdoi(group, &identity, certificate, request.remote.ip())?;
-            self.hold_to_pace(now, group_id, &identity)?;
+            self.check_registration_rate(now, group_id, &identity)?;
             if self.role == Role::NoQuorum {
-                return Err(RefusalCause::NoQuorum);
+                return Err(RejectionCause::NoQuorum);
             }
-            let told = gdoi_policy::registration(group, self.group_time(now));
-            let told = told.ok_or(RefusalCause::NoKeys)?;
-            Ok((group_id, group.generation, told))
+            let payloads = gdoi_policy::registration_payloads(group, self.group_time(now));
+            let payloads = payloads.ok_or(RejectionCause::NoKeys)?;
+            Ok((group_id, group.generation, payloads))
         };
-        let (group_id, generation, told) = match decide() {
-            Ok(told) => told,
-            Err(cause) => return self.refuse_gdoi(handle, &request, &identity, cause, entropy),
+        let (group_id, generation, payloads) = match decide() {
+            Ok(payloads) => payloads,
+            Err(cause) => {
+                return self.reject_gdoi_registration(handle, &request, &identity, cause, entropy);
+            }
         };
         let Some(gdoi) = &mut self.gdoi else { return };
         // The call fails on a stale handle, which means that the member abandoned the exchange.
-        if gdoi.responder.offer(handle, told.policy, entropy).is_ok() {
-            let offered = Offered {
+        if gdoi
+            .responder
+            .offer(handle, payloads.policy, entropy)
+            .is_ok()
+        {
+            let offer = PolicyOffer {
                 group_id,
                 generation,
-                keys: told.keys,
+                keys: payloads.keys,
                 identity,
                 request,
             };
-            gdoi.offered.insert(handle, offered);
+            gdoi.offered.insert(handle, offer);
         }
     }
 
     /// Proposes the registration of a GDOI member that accepted the policy.
-    fn admit_gdoi(
+    fn propose_gdoi_registration(
         &mut self,
         now: Instant,
         handle: RegistrationHandle,
-        offered: Offered,
+        offer: PolicyOffer,
         sender_ids: u16,
         entropy: &mut dyn Entropy,
     ) {
         // Check the rate limit again, because a member could collect several offers and accept them
         // all at once.
-        let mut under_way = self.gdoi.iter().flat_map(|gdoi| gdoi.accepted.values());
-        let twice = under_way
-            .any(|(_, it)| it.group_id == offered.group_id && it.identity == offered.identity);
-        let paced = self.hold_to_pace(now, offered.group_id, &offered.identity);
-        if twice || paced.is_err() {
-            let cause = RefusalCause::TooOften;
-            return self.refuse_gdoi(handle, &offered.request, &offered.identity, cause, entropy);
+        let mut pending = self.gdoi.iter().flat_map(|gdoi| gdoi.accepted.values());
+        let is_duplicate =
+            pending.any(|(_, it)| it.group_id == offer.group_id && it.identity == offer.identity);
+        let rate_check = self.check_registration_rate(now, offer.group_id, &offer.identity);
+        if is_duplicate || rate_check.is_err() {
+            let cause = RejectionCause::RateLimited;
+            return self.reject_gdoi_registration(
+                handle,
+                &offer.request,
+                &offer.identity,
+                cause,
+                entropy,
+            );
         }
-        let group = self.state.group(offered.group_id);
+        let group = self.state.group(offer.group_id);
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
-        let counts = group.is_none_or(|group| group.policy.needs_sender_ids());
-        let mut other_names = (offered.identity).others_of(offered.request.certificate.as_ref());
-        other_names.push(MemberIdentity::gdoi());
+        let needs_sender_ids = group.is_none_or(|group| group.policy.needs_sender_ids());
+        let mut other_names =
+            (offer.identity).other_names_and_expiry(offer.request.certificate.as_ref());
+        other_names.push(MemberIdentity::gdoi_marker());
         let register = Register {
-            group_id: offered.group_id,
-            identity: offered.identity.clone(),
+            group_id: offer.group_id,
+            identity: offer.identity.clone(),
             other_names,
-            sender_ids: if counts { sender_ids.into() } else { 0 },
-            local: offered.request.local,
-            remote: offered.request.remote,
+            sender_ids: if needs_sender_ids {
+                sender_ids.into()
+            } else {
+                0
+            },
+            local: offer.request.local,
+            remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
             // GDOI members receive no IKEv2 messages, so they must not disable IKE fragmentation
             // for the group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, entropy),
-            key_server: self.own.name.clone(),
+            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            key_server: self.endpoint.name.clone(),
         };
         let key = self.propose(now, Action::Register(Box::new(register)), entropy);
         if let Some(gdoi) = &mut self.gdoi {
-            gdoi.accepted.insert(key, (handle, offered));
+            gdoi.accepted.insert(key, (handle, offer));
         }
     }
 
     /// Sends the keys to the GDOI member that is waiting for the committed command `key`, if there
     /// is such a member.
-    pub(super) fn answer_gdoi(
+    pub(super) fn complete_gdoi_registration(
         &mut self,
         key: &CommandKey,
         outcome: &Outcome,
         entropy: &mut dyn Entropy,
     ) {
         let accepted = (self.gdoi.as_mut()).and_then(|gdoi| gdoi.accepted.remove(key));
-        let Some((handle, mut offered)) = accepted else {
+        let Some((handle, mut offer)) = accepted else {
             return;
         };
-        let group = self.state.group(offered.group_id);
-        let granted = registration::admitted(outcome).and_then(|registration_id| {
+        let group = self.state.group(offer.group_id);
+        let granted = registration::id_from_outcome(outcome).and_then(|registration_id| {
             // If the keys changed between the offer and the commit, the member must restart its
             // registration.
-            let group = group.filter(|group| group.generation == offered.generation);
+            let group = group.filter(|group| group.generation == offer.generation);
             let member = group.and_then(|group| group.members.get(registration_id));
-            group.zip(member).ok_or(RefusalCause::TimedOut)
+            group.zip(member).ok_or(RejectionCause::TimedOut)
         });
-        let (request, identity) = (&offered.request, &offered.identity);
+        let (request, identity) = (&offer.request, &offer.identity);
         let (group, member) = match granted {
             Ok(granted) => granted,
-            Err(cause) => return self.refuse_gdoi(handle, request, identity, cause, entropy),
+            Err(cause) => {
+                return self.reject_gdoi_registration(handle, request, identity, cause, entropy);
+            }
         };
-        offered.keys.sender_ids = group.policy.needs_sender_ids().then(|| SenderIds {
+        offer.keys.sender_ids = group.policy.needs_sender_ids().then(|| SenderIds {
             bits: group.policy.sender_id_bits,
             values: member.sender_ids.clone(),
         });
-        let last = group.rekey_sa.as_ref().map_or(0, |sa| sa.next_message_id);
+        let last_sequence = group.rekey_sa.as_ref().map_or(0, |sa| sa.next_message_id);
         let registered = AuditEvent::Registered {
             group: group.policy.name.clone(),
             identity: identity.to_string(),
@@ -262,37 +286,40 @@ impl KeyServer {
             gdoi: true,
         };
         if let Some(gdoi) = &mut self.gdoi
-            && gdoi.responder.deliver(handle, &offered.keys, last).is_ok()
+            && gdoi
+                .responder
+                .deliver(handle, &offer.keys, last_sequence)
+                .is_ok()
         {
             self.audit.push_back(registered);
         }
     }
 
-    fn refuse_gdoi(
+    fn reject_gdoi_registration(
         &mut self,
         handle: RegistrationHandle,
         request: &RegistrationRequest,
         identity: &MemberIdentity,
-        cause: RefusalCause,
+        cause: RejectionCause,
         entropy: &mut dyn Entropy,
     ) {
         // Send no notification if another key server or a later attempt may succeed. A member that
         // gets no response tries the next key server.
         let notification = match cause {
-            RefusalCause::Group | RefusalCause::GroupName => {
+            RejectionCause::GroupNotFound | RejectionCause::NonNumericGroupId => {
                 Some(NotifyType::INVALID_ID_INFORMATION)
             }
-            RefusalCause::Identity | RefusalCause::Address | RefusalCause::Evicted => {
+            RejectionCause::Identity | RejectionCause::Address | RejectionCause::Evicted => {
                 Some(NotifyType::AUTHENTICATION_FAILED)
             }
-            RefusalCause::Protocol => Some(NotifyType::NO_PROPOSAL_CHOSEN),
+            RejectionCause::Protocol => Some(NotifyType::NO_PROPOSAL_CHOSEN),
             _ => None,
         };
         if let Some(gdoi) = &mut self.gdoi {
-            let _stale = gdoi.responder.refuse(handle, notification, entropy);
+            let _stale = gdoi.responder.reject(handle, notification, entropy);
         }
-        self.audit.push_back(AuditEvent::Refused {
-            group: self.asked_for(&request.group),
+        self.audit.push_back(AuditEvent::RegistrationDenied {
+            group: self.requested_group_name(&request.group),
             identity: identity.to_string(),
             remote: request.remote,
             cause,

@@ -8,55 +8,55 @@ use gikev2::Entropy;
 use gikev2::responder::{Event, IkeSaHandle, RegistrationHandle, RegistrationRequest};
 use gikev2::wire::{Identification, NotifyType};
 
-use super::rate_limit::Pace;
+use super::rate_limit::RegistrationRate;
 use super::{KeyServer, Role};
-use crate::audit::{AuditEvent, RefusalCause};
+use crate::audit::{AuditEvent, RejectionCause};
 use crate::identity::MemberIdentity;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
 use crate::state::group::Group;
-use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
+use crate::state::key_tree::JOIN_ENTROPY_LEN;
 use crate::state::spi::DataSpi;
 
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
-const DECISION_TIME: Duration = Duration::from_secs(20);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time that a registration waits for its group to be created and get its first keys, which
 /// happens while the first members start. Shorter than the timeout after which a member tries the
 /// next key server.
-const TOO_EARLY: Duration = Duration::from_millis(800);
+const GROUP_READY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Local registration state: the pending requests, the registrations made over each IKE SA, and the
 /// rate limiter.
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
-    early: Vec<Asked>,
-    waiting: BTreeMap<CommandKey, Waiting>,
+    deferred: Vec<IncomingRegistration>,
+    uncommitted: BTreeMap<CommandKey, PendingRegistration>,
     sessions: BTreeMap<IkeSaHandle, Vec<(u32, u64)>>,
-    pub(super) pace: Pace,
+    pub(super) rate_limiter: RegistrationRate,
 }
 
 /// A registration request that has not been proposed to Raft yet.
 #[derive(Debug)]
-struct Asked {
+struct IncomingRegistration {
     handle: RegistrationHandle,
     request: Box<RegistrationRequest>,
     /// Deadline for the group and its keys to become available.
-    patient_until: Instant,
+    defer_until: Instant,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    applicant: Applicant,
+struct PendingRegistration {
+    peer: RegisteringPeer,
     group_id: u32,
     deadline: Instant,
 }
 
 /// The identity and address of a registering member, with the handle for responding to it.
 #[derive(Debug)]
-struct Applicant {
+struct RegisteringPeer {
     handle: RegistrationHandle,
     identity: MemberIdentity,
     remote: SocketAddr,
@@ -64,9 +64,9 @@ struct Applicant {
 
 impl Registrations {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let waiting = self.waiting.values().map(|waiting| waiting.deadline);
-        let early = self.early.iter().map(|asked| asked.patient_until);
-        waiting.chain(early).min()
+        let pending = self.uncommitted.values().map(|pending| pending.deadline);
+        let deferred = self.deferred.iter().map(|incoming| incoming.defer_until);
+        pending.chain(deferred).min()
     }
 }
 
@@ -75,12 +75,12 @@ impl KeyServer {
         while let Some(event) = self.responder.poll_event() {
             match event {
                 Event::Registration { handle, request } => {
-                    let asked = Asked {
+                    let incoming = IncomingRegistration {
                         handle,
                         request,
-                        patient_until: now + TOO_EARLY,
+                        defer_until: now + GROUP_READY_TIMEOUT,
                     };
-                    self.handle_registration(now, asked, entropy);
+                    self.handle_registration(now, incoming, entropy);
                 }
                 Event::Left {
                     ike_sa,
@@ -96,7 +96,7 @@ impl KeyServer {
                         remote,
                         policy_unusable: reason == NotifyType::NO_PROPOSAL_CHOSEN,
                     });
-                    self.handle_left(now, ike_sa, &identity, &group, entropy);
+                    self.handle_member_left(now, ike_sa, &identity, &group, entropy);
                 }
                 Event::Authenticated {
                     identity, remote, ..
@@ -109,7 +109,7 @@ impl KeyServer {
                 Event::InbandRekeyed { .. } => {}
                 Event::Closed { ike_sa, .. } => {
                     self.registrations.sessions.remove(&ike_sa);
-                    self.emergency.ike_sa_closed(ike_sa);
+                    self.degraded.handle_ike_sa_closed(ike_sa);
                 }
                 Event::Rejected {
                     remote,
@@ -127,124 +127,135 @@ impl KeyServer {
         }
     }
 
-    fn handle_registration(&mut self, now: Instant, asked: Asked, entropy: &mut dyn Entropy) {
-        let (handle, request) = (asked.handle, &*asked.request);
+    fn handle_registration(
+        &mut self,
+        now: Instant,
+        incoming: IncomingRegistration,
+        entropy: &mut dyn Entropy,
+    ) {
+        let (handle, request) = (incoming.handle, &*incoming.request);
         let certificate = request.certificate.as_ref();
         let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
-        let applicant = Applicant {
+        let peer = RegisteringPeer {
             handle,
             identity,
             remote: request.remote,
         };
-        match self.admit(now, &applicant, request, entropy) {
+        match self.propose_registration(now, &peer, request, entropy) {
             Ok(Some((key, group_id))) => {
-                let waiting = Waiting {
-                    applicant,
+                let pending = PendingRegistration {
+                    peer,
                     group_id,
-                    deadline: now + DECISION_TIME,
+                    deadline: now + COMMIT_TIMEOUT,
                 };
-                self.registrations.waiting.insert(key, waiting);
+                self.registrations.uncommitted.insert(key, pending);
             }
             Ok(None) => {}
-            Err(RefusalCause::Group | RefusalCause::NoKeys) if now < asked.patient_until => {
-                self.registrations.early.push(asked);
+            Err(RejectionCause::GroupNotFound | RejectionCause::NoKeys)
+                if now < incoming.defer_until =>
+            {
+                self.registrations.deferred.push(incoming);
             }
             Err(cause) => {
-                let group = self.asked_for(&request.group);
-                self.refuse(now, &applicant, group, cause, entropy);
+                let group = self.requested_group_name(&request.group);
+                self.reject_registration(now, &peer, group, cause, entropy);
             }
         }
     }
 
     /// Authorises and proposes a registration. Returns the command key and the group ID, or `None`
     /// if the registration was granted without a quorum.
-    fn admit(
+    fn propose_registration(
         &mut self,
         now: Instant,
-        applicant: &Applicant,
+        peer: &RegisteringPeer,
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
-    ) -> Result<Option<(CommandKey, u32)>, RefusalCause> {
-        let (handle, identity) = (applicant.handle, &applicant.identity);
-        let (group_id, group) = self.group_asked_for(&request.group)?;
+    ) -> Result<Option<(CommandKey, u32)>, RejectionCause> {
+        let (handle, identity) = (peer.handle, &peer.identity);
+        let (group_id, group) = self.find_requested_group(&request.group)?;
         registration::authorise(group, identity, request)?;
-        self.hold_to_pace(now, group_id, identity)?;
+        self.check_registration_rate(now, group_id, identity)?;
         if self.role == Role::NoQuorum {
             self.register_without_quorum(now, handle, group_id, identity, request, entropy)?;
             return Ok(None);
         }
         let certificate = request.certificate.as_ref();
-        let mut other_names = identity.others_of(certificate);
-        if registration::could_speak_gdoi(group, identity, certificate) {
-            other_names.push(MemberIdentity::able_to_speak_gdoi());
+        let mut other_names = identity.other_names_and_expiry(certificate);
+        if registration::is_gdoi_capable(group, identity, certificate) {
+            other_names.push(MemberIdentity::gdoi_capable_marker());
         }
         let used = request.used_traffic_keys.iter();
         let register = Register {
             group_id,
             identity: identity.clone(),
             other_names,
-            sender_ids: request.sender_ids.map_or(0, |wanted| wanted.max(1)),
+            sender_ids: request.sender_ids.map_or(0, |requested| requested.max(1)),
             local: request.local,
             remote: request.remote,
-            acknowledges: request.acknowledges,
+            acknowledges: request.supports_rekey_acks,
             acknowledgement_key: SecretBytes::from(&request.acknowledgement_key),
             fragmentation: request.fragmentation,
             used_traffic_keys: used.map(|spi| DataSpi::from(*spi)).collect(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, entropy),
-            key_server: self.own.name.clone(),
+            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            key_server: self.endpoint.name.clone(),
         };
         let key = self.propose(now, Action::Register(Box::new(register)), entropy);
         Ok(Some((key, group_id)))
     }
 
     /// Looks up the group that a member requested and returns it with its ID.
-    pub(super) fn group_asked_for(
+    pub(super) fn find_requested_group(
         &self,
         group: &Identification,
-    ) -> Result<(u32, &Group), RefusalCause> {
-        let group_id = group.group_id().ok_or(RefusalCause::GroupName)?;
-        let group = self.state.group(group_id).ok_or(RefusalCause::Group)?;
+    ) -> Result<(u32, &Group), RejectionCause> {
+        let group_id = group.group_id().ok_or(RejectionCause::NonNumericGroupId)?;
+        let group = self
+            .state
+            .group(group_id)
+            .ok_or(RejectionCause::GroupNotFound)?;
         Ok((group_id, group))
     }
 
     /// Returns the name of the group that a member requested, or the identifier that the member
     /// sent if the group does not exist.
-    pub(super) fn asked_for(&self, group: &Identification) -> String {
+    pub(super) fn requested_group_name(&self, group: &Identification) -> String {
         let id = group.group_id();
         id.map_or_else(|| group.to_string(), |id| self.group_name(id))
     }
 
     /// Retries the registrations that arrived before their group or its keys existed.
-    pub(super) fn judge_early(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        for asked in std::mem::take(&mut self.registrations.early) {
-            self.handle_registration(now, asked, entropy);
+    pub(super) fn retry_deferred_registrations(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        for incoming in std::mem::take(&mut self.registrations.deferred) {
+            self.handle_registration(now, incoming, entropy);
         }
     }
 
     /// Sends the response to the member whose `Register` command was committed.
-    pub(super) fn answer_registration(
+    pub(super) fn complete_registration(
         &mut self,
         now: Instant,
         key: &CommandKey,
         outcome: &Outcome,
         entropy: &mut dyn Entropy,
     ) {
-        let Some(waiting) = self.registrations.waiting.remove(key) else {
-            return self.answer_gdoi(key, outcome, entropy);
+        let Some(pending) = self.registrations.uncommitted.remove(key) else {
+            return self.complete_gdoi_registration(key, outcome, entropy);
         };
-        let (applicant, group_id) = (waiting.applicant, waiting.group_id);
+        let (peer, group_id) = (pending.peer, pending.group_id);
         let (group, time) = (self.group_name(group_id), self.group_time(now));
-        let granted = registration::admitted(outcome).and_then(|registration_id| {
+        let granted = registration::id_from_outcome(outcome).and_then(|registration_id| {
             let group = self.state.group(group_id);
-            let grant = group.and_then(|group| registration::grant(group, registration_id, time));
-            grant.ok_or(RefusalCause::Internal)
+            let grant =
+                group.and_then(|group| registration::build_grant(group, registration_id, time));
+            grant.ok_or(RejectionCause::Internal)
         });
         let grant = match granted {
             Ok(grant) => grant,
-            Err(cause) => return self.refuse(now, &applicant, group, cause, entropy),
+            Err(cause) => return self.reject_registration(now, &peer, group, cause, entropy),
         };
         let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
-        let handle = applicant.handle;
+        let handle = peer.handle;
         // The call fails on a stale handle, which means that the member abandoned the exchange. The
         // member's next registration replaces the committed record.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
@@ -252,9 +263,9 @@ impl KeyServer {
             session.or_default().push((group_id, registration_id));
             self.audit.push_back(AuditEvent::Registered {
                 group,
-                identity: applicant.identity.to_string(),
+                identity: peer.identity.to_string(),
                 registration_id,
-                remote: applicant.remote,
+                remote: peer.remote,
                 sender_ids,
                 gdoi: false,
             });
@@ -262,58 +273,62 @@ impl KeyServer {
     }
 
     pub(super) fn expire_registrations(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let impatient = |asked: &mut Asked| asked.patient_until <= now;
-        let early = self.registrations.early.extract_if(.., impatient);
-        for asked in early.collect::<Vec<_>>() {
-            self.handle_registration(now, asked, entropy);
+        let is_due = |incoming: &mut IncomingRegistration| incoming.defer_until <= now;
+        let deferred = self.registrations.deferred.extract_if(.., is_due);
+        for incoming in deferred.collect::<Vec<_>>() {
+            self.handle_registration(now, incoming, entropy);
         }
-        let late = |waiting: &Waiting| waiting.deadline <= now;
-        self.give_up(now, RefusalCause::TimedOut, late, entropy);
+        let timed_out = |pending: &PendingRegistration| pending.deadline <= now;
+        self.reject_uncommitted_if(now, RejectionCause::TimedOut, timed_out, entropy);
     }
 
     /// Rejects all uncommitted registrations because the quorum was lost.
-    pub(super) fn refuse_waiting(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.give_up(now, RefusalCause::NoQuorum, |_| true, entropy);
-    }
-
-    fn give_up(
+    pub(super) fn reject_uncommitted_registrations(
         &mut self,
         now: Instant,
-        cause: RefusalCause,
-        which: impl Fn(&Waiting) -> bool,
         entropy: &mut dyn Entropy,
     ) {
-        let all = &mut self.registrations.waiting;
-        let over: Vec<_> = all.extract_if(.., |_, waiting| which(waiting)).collect();
-        for (key, waiting) in over {
+        self.reject_uncommitted_if(now, RejectionCause::NoQuorum, |_| true, entropy);
+    }
+
+    fn reject_uncommitted_if(
+        &mut self,
+        now: Instant,
+        cause: RejectionCause,
+        should_reject: impl Fn(&PendingRegistration) -> bool,
+        entropy: &mut dyn Entropy,
+    ) {
+        let all = &mut self.registrations.uncommitted;
+        let rejected: Vec<_> = all
+            .extract_if(.., |_, pending| should_reject(pending))
+            .collect();
+        for (key, pending) in rejected {
             self.proposals.withdraw(&key);
-            let group = self.group_name(waiting.group_id);
-            self.refuse(now, &waiting.applicant, group, cause, entropy);
+            let group = self.group_name(pending.group_id);
+            self.reject_registration(now, &pending.peer, group, cause, entropy);
         }
     }
 
-    fn refuse(
+    fn reject_registration(
         &mut self,
         now: Instant,
-        applicant: &Applicant,
+        peer: &RegisteringPeer,
         group: String,
-        cause: RefusalCause,
+        cause: RejectionCause,
         entropy: &mut dyn Entropy,
     ) {
-        let refusal = registration::refusal(cause);
+        let rejection = registration::to_wire_rejection(cause);
         // Ignore a stale handle, which means that the member no longer waits for a response.
-        let _stale = self
-            .responder
-            .refuse(now, applicant.handle, refusal, entropy);
-        self.audit.push_back(AuditEvent::Refused {
+        let _stale = self.responder.reject(now, peer.handle, rejection, entropy);
+        self.audit.push_back(AuditEvent::RegistrationDenied {
             group,
-            identity: applicant.identity.to_string(),
-            remote: applicant.remote,
+            identity: peer.identity.to_string(),
+            remote: peer.remote,
             cause,
         });
     }
 
-    fn handle_left(
+    fn handle_member_left(
         &mut self,
         now: Instant,
         ike_sa: IkeSaHandle,

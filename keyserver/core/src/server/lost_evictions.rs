@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::KeyServer;
 use crate::audit::AuditEvent;
 use crate::identity::MemberIdentity;
-use crate::rekey::plan::Change;
+use crate::rekey::plan::KeyChange;
 use crate::state::command::{Action, CommandKey};
 
 /// An identity that is evicted from a group.
@@ -59,37 +59,37 @@ impl KeyServer {
 
     /// Proposes the next command needed to reapply a lost eviction: a placeholder registration or
     /// the eviction rekey.
-    pub(super) fn repeat_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();
-        if !self.current || in_flight.is_some_and(|key| self.proposals.contains(key)) {
+        if !self.state_is_current || in_flight.is_some_and(|key| self.proposals.contains(key)) {
             return;
         }
         lost.pending.retain(|eviction| {
-            let group = self.state.group_named(&eviction.group);
+            let group = self.state.group_by_name(&eviction.group);
             group.is_some_and(|(_, group)| !group.members.evicted().contains(&eviction.identity))
         });
         let Some(Eviction { group, identity }) = lost.pending.first().cloned() else {
             return;
         };
-        let state = self.state.group_named(&group);
+        let state = self.state.group_by_name(&group);
         let Some((group_id, state)) = state.filter(|(_, state)| state.accepts_changes()) else {
             return;
         };
         if state.members.by_identity(&identity).is_none() {
-            let key = self.record_absent(now, group_id, identity, entropy);
+            let key = self.register_placeholder(now, group_id, identity, entropy);
             self.lost_evictions.in_flight = Some(key);
             return;
         }
         let name = identity.to_string();
         let others = Vec::new();
-        let change = Change::Evict { identity, others };
+        let change = KeyChange::Evict { identity, others };
         match self.planner(now, group_id).plan(&change, entropy) {
             Ok(None) => {}
             Ok(Some(rekey)) => {
                 let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.lost_evictions.in_flight = Some(key);
-                self.audit.push_back(AuditEvent::EvictionRepeated {
+                self.audit.push_back(AuditEvent::EvictionReapplied {
                     group,
                     identity: name,
                 });

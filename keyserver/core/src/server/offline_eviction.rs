@@ -11,20 +11,20 @@ use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::KeyServer;
-use super::admin::AdminAnswer;
+use super::admin::AdminResponse;
 use crate::identity::MemberIdentity;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
-use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
+use crate::state::key_tree::JOIN_ENTROPY_LEN;
 
 /// The address of a placeholder registration. Nothing is sent to this address.
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 impl KeyServer {
     /// Returns the admin response for a member that is already evicted.
-    pub(super) fn evicted_before(&self, group_id: u32) -> AdminAnswer {
+    pub(super) fn already_evicted_response(&self, group_id: u32) -> AdminResponse {
         let group = self.state.group(group_id);
-        AdminAnswer::Rekeyed(RekeyAccepted {
+        AdminResponse::Rekeyed(RekeyAccepted {
             generation: group.map_or(0, |group| group.generation),
             members: 0,
         })
@@ -33,7 +33,7 @@ impl KeyServer {
     /// Proposes a placeholder registration so that `identity` can be evicted. If the primary
     /// changes before the eviction, the placeholder is removed like any member that stops
     /// acknowledging rekeys.
-    pub(super) fn record_absent(
+    pub(super) fn register_placeholder(
         &mut self,
         now: Instant,
         group_id: u32,
@@ -45,14 +45,14 @@ impl KeyServer {
             identity,
             other_names: Vec::new(),
             sender_ids: 0,
-            local: NOWHERE,
-            remote: NOWHERE,
+            local: PLACEHOLDER_ADDRESS,
+            remote: PLACEHOLDER_ADDRESS,
             acknowledges: true,
             acknowledgement_key: SecretBytes::random(32, entropy),
             fragmentation: true,
             used_traffic_keys: Vec::new(),
-            tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, entropy),
-            key_server: self.own.name.clone(),
+            tree_entropy: SecretBytes::random(JOIN_ENTROPY_LEN, entropy),
+            key_server: self.endpoint.name.clone(),
         };
         self.propose(now, Action::Register(Box::new(register)), entropy)
     }

@@ -13,9 +13,9 @@ use crate::log_time::{LogTime, TICK_INTERVAL};
 use crate::state::command::{Action, Command, CommandKey};
 
 /// Time to wait for an outcome before a command is proposed again.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a command is proposed again after a reported failure.
-const FAILED_RETRY_AFTER: Duration = Duration::from_millis(200);
+const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A command to be committed.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,77 +27,77 @@ pub struct Proposal {
 
 /// Commands that this key server has proposed and that have not been applied yet.
 #[derive(Debug, Default)]
-pub(super) struct Proposals {
-    waiting: BTreeMap<CommandKey, Waiting>,
+pub(super) struct ProposalQueue {
+    pending: BTreeMap<CommandKey, PendingProposal>,
     ready: VecDeque<CommandKey>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingProposal {
     command: Command,
-    retry: Instant,
+    retry_at: Instant,
     ready: bool,
     /// Whether `poll` has returned the command. The command must not change after that.
-    given: bool,
+    submitted: bool,
 }
 
-impl Proposals {
-    pub(super) fn add(&mut self, now: Instant, command: Command) {
+impl ProposalQueue {
+    pub(super) fn push(&mut self, now: Instant, command: Command) {
         let key = command.key;
-        let waiting = Waiting {
+        let pending = PendingProposal {
             command,
-            retry: now + RETRY_AFTER,
+            retry_at: now + PROPOSAL_TIMEOUT,
             ready: true,
-            given: false,
+            submitted: false,
         };
-        self.waiting.insert(key, waiting);
+        self.pending.insert(key, pending);
         self.ready.push_back(key);
     }
 
     /// Removes an applied command. Returns whether the command was pending on this key server.
-    pub(super) fn settle(&mut self, key: &CommandKey) -> bool {
-        self.waiting.remove(key).is_some()
+    pub(super) fn mark_applied(&mut self, key: &CommandKey) -> bool {
+        self.pending.remove(key).is_some()
     }
 
     /// Stops proposing the command `key`.
     pub(super) fn withdraw(&mut self, key: &CommandKey) {
-        self.waiting.remove(key);
+        self.pending.remove(key);
     }
 
     /// Stops proposing all commands whose action matches `predicate`.
-    pub(super) fn withdraw_all(&mut self, unwanted: impl Fn(&Action) -> bool) {
-        self.waiting
-            .retain(|_, waiting| !unwanted(&waiting.command.action));
+    pub(super) fn withdraw_matching(&mut self, predicate: impl Fn(&Action) -> bool) {
+        self.pending
+            .retain(|_, pending| !predicate(&pending.command.action));
     }
 
     pub(super) fn contains(&self, key: &CommandKey) -> bool {
-        self.waiting.contains_key(key)
+        self.pending.contains_key(key)
     }
 
     pub(super) fn has_tick(&self) -> bool {
-        self.waiting
+        self.pending
             .values()
-            .any(|waiting| matches!(waiting.command.action, Action::Tick))
+            .any(|pending| matches!(pending.command.action, Action::Tick))
     }
 
-    pub(super) fn failed(&mut self, now: Instant, key: &CommandKey) {
-        if let Some(waiting) = self.waiting.get_mut(key) {
-            waiting.retry = now + FAILED_RETRY_AFTER;
+    pub(super) fn mark_failed(&mut self, now: Instant, key: &CommandKey) {
+        if let Some(pending) = self.pending.get_mut(key) {
+            pending.retry_at = now + FAILURE_RETRY_DELAY;
         }
     }
 
     pub(super) fn retry_all(&mut self, now: Instant) {
-        self.waiting
+        self.pending
             .values_mut()
-            .for_each(|waiting| waiting.retry = waiting.retry.min(now + FAILED_RETRY_AFTER));
+            .for_each(|pending| pending.retry_at = pending.retry_at.min(now + FAILURE_RETRY_DELAY));
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        for (key, waiting) in &mut self.waiting {
-            if waiting.retry <= now {
-                waiting.retry = now + RETRY_AFTER;
-                if !waiting.ready {
-                    waiting.ready = true;
+        for (key, pending) in &mut self.pending {
+            if pending.retry_at <= now {
+                pending.retry_at = now + PROPOSAL_TIMEOUT;
+                if !pending.ready {
+                    pending.ready = true;
                     self.ready.push_back(*key);
                 }
             }
@@ -112,24 +112,26 @@ impl Proposals {
         allowed: impl Fn(&Command) -> bool,
     ) -> Option<Proposal> {
         loop {
-            let is_next = |key| self.waiting.get(key).is_none_or(|it| allowed(&it.command));
+            let is_next = |key| self.pending.get(key).is_none_or(|it| allowed(&it.command));
             let key = self.ready.remove(self.ready.iter().position(is_next)?)?;
-            if let Some(waiting) = self.waiting.get_mut(&key) {
-                waiting.ready = false;
-                if let Some(time) = time.filter(|_| !waiting.given && waiting.command.has_time()) {
-                    waiting.command.time = waiting.command.time.max(time);
+            if let Some(pending) = self.pending.get_mut(&key) {
+                pending.ready = false;
+                if let Some(time) =
+                    time.filter(|_| !pending.submitted && pending.command.has_timestamp())
+                {
+                    pending.command.time = pending.command.time.max(time);
                 }
-                waiting.given = true;
+                pending.submitted = true;
                 return Some(Proposal {
                     key,
-                    command: waiting.command.clone(),
+                    command: pending.command.clone(),
                 });
             }
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.waiting.values().map(|waiting| waiting.retry).min()
+        self.pending.values().map(|pending| pending.retry_at).min()
     }
 }
 
@@ -137,7 +139,7 @@ impl KeyServer {
     /// Schedules a retry, with the same idempotency key, of a proposal that was rejected, was lost
     /// or has an unknown outcome.
     pub fn handle_proposal_failed(&mut self, now: Instant, proposal: &CommandKey) {
-        self.proposals.failed(now, proposal);
+        self.proposals.mark_failed(now, proposal);
     }
 
     /// Returns the next command to propose to Raft. Also call this when only time has passed since
@@ -152,12 +154,12 @@ impl KeyServer {
                 let in_flight = |command: &Command| Some(command.key) == reset.in_flight;
                 self.proposals.poll(None, in_flight)
             }
-            (Role::Secondary { .. }, _) if !self.clock.follows() => {
+            (Role::Secondary { .. }, _) if !self.clock.is_synced_to_primary() => {
                 let is_tick = |command: &Command| matches!(command.action, Action::Tick);
                 self.proposals.poll(None, is_tick)
             }
             (Role::Secondary { .. }, _) => {
-                let time = self.clock.follower(self.applied_at);
+                let time = self.clock.follower_time(self.applied_at);
                 self.proposals.poll(Some(time), |_| true)
             }
             (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),
@@ -167,8 +169,8 @@ impl KeyServer {
     /// Proposes a tick if this primary has had no command applied for `TICK_INTERVAL`, so that
     /// secondaries learn the time. Commands from secondaries do not count, because clocks only
     /// synchronise to the primary.
-    pub(super) fn tick(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if now >= self.spoke_at + TICK_INTERVAL && !self.proposals.has_tick() {
+    pub(super) fn tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        if now >= self.last_own_command_at + TICK_INTERVAL && !self.proposals.has_tick() {
             self.propose(now, Action::Tick, entropy);
         }
     }
@@ -197,11 +199,11 @@ impl KeyServer {
         let command = Command {
             key,
             time,
-            unix_ms: self.unix.read(now),
-            proposer: self.own.name.clone(),
+            unix_ms: self.unix_clock.read(now),
+            proposer: self.endpoint.name.clone(),
             action,
         };
-        self.proposals.add(now, command);
+        self.proposals.push(now, command);
         key
     }
 
@@ -237,26 +239,26 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_of_unknown_fate_is_repeated_unchanged_until_it_is_applied() {
+    fn retries_proposal_unchanged_until_applied() {
         let now = Instant::now();
-        let mut proposals = Proposals::default();
-        proposals.add(now, command(1));
+        let mut proposals = ProposalQueue::default();
+        proposals.push(now, command(1));
         let first = proposals.poll(None, |_| true).expect("proposed");
         assert_eq!(proposals.poll(None, |_| true), None);
-        proposals.handle_timeout(now + RETRY_AFTER);
+        proposals.handle_timeout(now + PROPOSAL_TIMEOUT);
         assert_eq!(proposals.poll(None, |_| true), Some(first.clone()));
-        assert!(proposals.settle(&first.key));
-        proposals.handle_timeout(now + 4 * RETRY_AFTER);
+        assert!(proposals.mark_applied(&first.key));
+        proposals.handle_timeout(now + 4 * PROPOSAL_TIMEOUT);
         assert_eq!(proposals.poll(None, |_| true), None);
     }
 
     #[test]
-    fn a_known_failure_is_repeated_sooner() {
+    fn retries_failed_proposal_sooner() {
         let now = Instant::now();
-        let mut proposals = Proposals::default();
-        proposals.add(now, command(1));
+        let mut proposals = ProposalQueue::default();
+        proposals.push(now, command(1));
         let key = proposals.poll(None, |_| true).expect("proposed").key;
-        proposals.failed(now, &key);
-        assert_eq!(proposals.poll_timeout(), Some(now + FAILED_RETRY_AFTER));
+        proposals.mark_failed(now, &key);
+        assert_eq!(proposals.poll_timeout(), Some(now + FAILURE_RETRY_DELAY));
     }
 }

@@ -14,50 +14,50 @@ use super::KeyServer;
 ///
 /// A slow or failed key server must not hold up a rekey. Senders switch keys after the activation
 /// delay, whether or not all receivers have the new keys.
-const PATIENCE: Duration = Duration::from_millis(250);
-const PART_OF_ACTIVATION_DELAY: u32 = 4;
+const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
+const ACTIVATION_DELAY_DIVISOR: u32 = 4;
 
 /// One group's rekeys that are waiting for replication, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct HeldBack {
-    rekeys: VecDeque<Held>,
+pub(super) struct ReplicationQueue {
+    rekeys: VecDeque<QueuedRekey>,
 }
 
 /// A committed rekey that is waiting for replication.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct QueuedRekey {
     /// Per-group sequence number of the rekey.
     pub(super) number: u64,
     /// Datagrams that notify the members that the rekey excludes.
-    pub(super) told: Vec<Transmit>,
+    pub(super) exclusion_notices: Vec<Transmit>,
     /// A Raft log index at or after the rekey's entry.
     index: u64,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl HeldBack {
+impl ReplicationQueue {
     /// Queues rekey `number` until all reachable key servers have the log up to `index`.
-    pub(super) fn add(
+    pub(super) fn push(
         &mut self,
         now: Instant,
         number: u64,
         index: u64,
         policy: &GroupPolicy,
-        told: Vec<Transmit>,
+        exclusion_notices: Vec<Transmit>,
     ) {
         let activation = Duration::from_millis(policy.activation_delay_ms.into());
-        self.rekeys.push_back(Held {
+        self.rekeys.push_back(QueuedRekey {
             number,
-            told,
+            exclusion_notices,
             index,
-            until: now + PATIENCE.min(activation / PART_OF_ACTIVATION_DELAY),
+            deadline: now + REPLICATION_TIMEOUT.min(activation / ACTIVATION_DELAY_DIVISOR),
         });
     }
 
     /// Removes and returns the oldest rekey if it is replicated or its wait has timed out.
-    pub(super) fn next(&mut self, now: Instant, replicated: u64) -> Option<Held> {
+    pub(super) fn pop_ready(&mut self, now: Instant, replicated_index: u64) -> Option<QueuedRekey> {
         self.rekeys
-            .pop_front_if(|held| held.index <= replicated || held.until <= now)
+            .pop_front_if(|queued| queued.index <= replicated_index || queued.deadline <= now)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -65,7 +65,7 @@ impl HeldBack {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.rekeys.front().map(|held| held.until)
+        self.rekeys.front().map(|queued| queued.deadline)
     }
 }
 
@@ -73,15 +73,18 @@ impl KeyServer {
     /// Returns the log index that all other reachable key servers must have before the next rekey
     /// is sent, or `None` if no rekey is waiting. Call [`Self::handle_replicated`] as soon as they
     /// reach that index.
-    pub fn awaits_replication(&self) -> Option<u64> {
-        let held = self.work.values().flat_map(|work| &work.held.rekeys);
-        let indexes = held.map(|held| held.index);
-        indexes.filter(|index| *index > self.replicated).min()
+    pub fn pending_replication_index(&self) -> Option<u64> {
+        let queued = self
+            .work
+            .values()
+            .flat_map(|work| &work.awaiting_replication.rekeys);
+        let indexes = queued.map(|queued| queued.index);
+        indexes.filter(|index| *index > self.replicated_index).min()
     }
 
     /// Records that all other reachable key servers have the log up to `index`.
     pub fn handle_replicated(&mut self, now: Instant, index: u64, entropy: &mut dyn Entropy) {
-        self.replicated = self.replicated.max(index);
+        self.replicated_index = self.replicated_index.max(index);
         self.advance(now, entropy);
     }
 }

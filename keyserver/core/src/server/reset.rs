@@ -10,26 +10,26 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::changes::PLAN_RETRY;
+use super::changes::PLAN_RETRY_DELAY;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::log_time::LogTime;
 use crate::outcome::Outcome;
-use crate::rekey::plan::Change;
+use crate::rekey::plan::KeyChange;
 use crate::state::command::{Action, Command, CommandKey};
 use crate::state::group::Group;
 
 /// Progress of a key reset on the primary. Not replicated: if the primary fails, the next primary
 /// restarts the reset.
 #[derive(Debug, Default)]
-pub(super) struct Reset {
+pub(super) struct KeyReset {
     /// The only command that may be proposed now.
     pub(super) in_flight: Option<CommandKey>,
     /// Whether the reset's first command was committed, which implies that all earlier log entries
     /// are applied.
     caught_up: bool,
     /// IDs of the groups whose keys have been replaced.
-    done: BTreeSet<u32>,
+    completed_groups: BTreeSet<u32>,
     /// Whether the SPI counter, which all groups share, has moved past the SPIs that members may
     /// hold.
     spis_skipped: bool,
@@ -42,20 +42,20 @@ impl KeyServer {
     /// Call this before [`Self::handle_role`] makes it the primary, unless enough of the key
     /// servers that voted for it had [up-to-date state](Self::is_current).
     pub fn start_reset(&mut self) {
-        self.current = false;
-        self.reset = Some(Reset::default());
+        self.state_is_current = false;
+        self.reset = Some(KeyReset::default());
         for work in self.work.values_mut() {
             work.stop_deliveries();
         }
-        for asked in self.emergency.forget_blocks() {
-            self.proposals.withdraw(&asked);
+        for reservation in self.degraded.discard_reservations() {
+            self.proposals.withdraw(&reservation);
         }
     }
 
     /// Returns whether this process has synchronised with a working primary since it started. If
     /// so, its state cannot be a stale restored snapshot.
     pub fn is_current(&self) -> bool {
-        self.current
+        self.state_is_current
     }
 
     /// Returns whether this key server is the primary and accepts commands forwarded by
@@ -65,15 +65,15 @@ impl KeyServer {
     }
 
     /// Returns whether the keys of a group still come from a state that may be outdated.
-    pub(super) fn awaits_reset(&self, group_id: u32) -> bool {
+    pub(super) fn is_reset_pending(&self, group_id: u32) -> bool {
         let reset = self.reset.as_ref();
-        reset.is_some_and(|reset| !reset.done.contains(&group_id))
+        reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
     /// Proposes a tick on a secondary whose state may be stale. The commit confirms the state,
     /// because a primary only accepts the tick when no key reset is pending.
     pub(super) fn confirm_state(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if !self.current
+        if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
             && !self.proposals.has_tick()
         {
@@ -93,7 +93,8 @@ impl KeyServer {
             return;
         }
         let mut groups = self.state.groups().iter();
-        let next = groups.find(|(id, group)| group.rekey_sa.is_some() && !reset.done.contains(id));
+        let next = groups
+            .find(|(id, group)| group.rekey_sa.is_some() && !reset.completed_groups.contains(id));
         let action = match next {
             _ if !reset.caught_up => Some(Action::Tick),
             Some((&group_id, group)) => match cancel_delivery(group_id, group) {
@@ -102,14 +103,14 @@ impl KeyServer {
             },
             None => {
                 self.reset = None;
-                self.current = true;
-                return self.agenda.look_at_all();
+                self.state_is_current = true;
+                return self.timers.request_full_scan();
             }
         };
         let in_flight = action.map(|action| self.propose(now, action, entropy));
         if let Some(reset) = &mut self.reset {
             reset.in_flight = in_flight;
-            reset.retry_at = in_flight.is_none().then(|| now + PLAN_RETRY);
+            reset.retry_at = in_flight.is_none().then(|| now + PLAN_RETRY_DELAY);
         }
     }
 
@@ -120,7 +121,7 @@ impl KeyServer {
         skip_spis: bool,
         entropy: &mut dyn Entropy,
     ) -> Option<Action> {
-        let change = Change::Reset { skip_spis };
+        let change = KeyChange::Reset { skip_spis };
         match self.planner(now, group_id).plan(&change, entropy) {
             Ok(rekey) => rekey.map(|rekey| Action::Rekey(Box::new(rekey))),
             Err(error) => {
@@ -136,7 +137,7 @@ impl KeyServer {
     /// process was applied.
     pub(super) fn handle_own_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
-            self.current = true;
+            self.state_is_current = true;
         }
         let reset = self.reset.as_mut();
         let Some(reset) = reset.filter(|reset| reset.in_flight == Some(command.key)) else {
@@ -144,7 +145,7 @@ impl KeyServer {
         };
         reset.caught_up = true;
         if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, outcome) {
-            reset.done.insert(rekey.group_id);
+            reset.completed_groups.insert(rekey.group_id);
             reset.spis_skipped |= !rekey.traffic_keys.is_empty();
             let group = self.group_name(rekey.group_id);
             self.audit.push_back(AuditEvent::KeysReset { group });
@@ -157,7 +158,10 @@ impl KeyServer {
 /// its Message ID since.
 fn cancel_delivery(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered().next()?;
-    let addressed = group.members.iter().filter(|member| sent.addresses(member));
+    let addressed = group
+        .members
+        .iter()
+        .filter(|member| sent.has_recipient(member));
     Some(Action::Delivered {
         group_id,
         number: sent.number,

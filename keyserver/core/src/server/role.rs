@@ -23,11 +23,12 @@ impl KeyServer {
         // Drop pending ticks, because a primary's tick publishes the time, whereas a secondary's
         // tick confirms its state.
         self.proposals
-            .withdraw_all(|action| matches!(action, Action::Tick));
-        self.agenda.look_at_all();
-        self.certificate_ends.take_role(&self.role, &self.state);
-        self.watch_quorum(now);
-        self.clock.change_primary();
+            .withdraw_matching(|action| matches!(action, Action::Tick));
+        self.timers.request_full_scan();
+        self.certificate_expiries
+            .handle_role_change(&self.role, &self.state);
+        self.update_quorum_state(now);
+        self.clock.handle_primary_change();
         // The new primary's first command may have been applied before this role update arrived.
         if let Role::Secondary {
             primary: Some(primary),
@@ -35,27 +36,27 @@ impl KeyServer {
             && self.last_proposer.as_ref() == Some(primary)
             && now.saturating_duration_since(self.applied_at) < TICK_INTERVAL
         {
-            self.clock.follow(now);
+            self.clock.sync_to_primary(now);
         }
         if was_primary {
             self.work.clear();
-            self.desk.fail_all(&AdminError::Undecided);
+            self.admin_requests.fail_all(&AdminError::OutcomeUnknown);
             // Drop the commands that only a primary proposes, and let the next primary decide
             // again. If retried after hours of outage, they could apply a stale rekey plan or
             // delete a group that has since been recreated.
-            self.proposals.withdraw_all(is_up_to_the_primary);
+            self.proposals.withdraw_matching(is_primary_decision);
         }
         match self.role {
             Role::Primary if self.reset.is_some() => {}
             Role::Primary => {
-                self.current = true;
+                self.state_is_current = true;
                 self.resume_deliveries(now);
                 // Propose a tick immediately, so that secondaries can synchronise to this primary's
                 // clock.
                 self.propose(now, Action::Tick, entropy);
             }
             Role::Secondary { .. } => {}
-            Role::NoQuorum => self.refuse_waiting(now, entropy),
+            Role::NoQuorum => self.reject_uncommitted_registrations(now, entropy),
         }
         self.proposals.retry_all(now);
         self.advance(now, entropy);
@@ -63,10 +64,10 @@ impl KeyServer {
 
     /// Returns whether this key server is the primary or has synchronised its clock to the primary.
     /// Only then is its time estimate reliable.
-    pub(super) fn has_primary(&self) -> bool {
+    pub(super) fn is_clock_synced(&self) -> bool {
         match self.role {
             Role::Primary => true,
-            Role::Secondary { .. } => self.clock.follows(),
+            Role::Secondary { .. } => self.clock.is_synced_to_primary(),
             Role::NoQuorum => false,
         }
     }
@@ -74,7 +75,7 @@ impl KeyServer {
 
 /// Returns whether `action` is a decision of the primary. `RemoveMembers` is not, because a leaving
 /// member may have notified only this key server.
-const fn is_up_to_the_primary(action: &Action) -> bool {
+const fn is_primary_decision(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)
         | Action::DeleteGroup { .. }

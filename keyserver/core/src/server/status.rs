@@ -17,7 +17,7 @@ use crate::state::command::RekeyReason;
 use crate::state::group::Group;
 use crate::state::membership::Member;
 use crate::state::signing_key::{SigningKey, algorithm_name, fingerprint};
-use crate::state::traffic_key::{Chain, TrafficKey};
+use crate::state::traffic_key::{KeyChain, TrafficKey};
 
 impl KeyServer {
     /// Returns the names of all groups, ordered by group ID.
@@ -27,14 +27,16 @@ impl KeyServer {
     }
 
     pub fn policy(&self, name: &str) -> Option<&GroupPolicy> {
-        self.state.group_named(name).map(|(_, group)| &group.policy)
+        self.state
+            .group_by_name(name)
+            .map(|(_, group)| &group.policy)
     }
 
     /// Returns the status of the group called `name`.
     pub fn group_status(&self, now: Instant, name: &str) -> Option<GroupStatus> {
-        let (group_id, group) = self.state.group_named(name)?;
+        let (group_id, group) = self.state.group_by_name(name)?;
         let time = self.clock.read(now);
-        let next = schedule::next(group, time);
+        let next = schedule::next_task(group, time);
         let proposals = group.policy.registration.proposals.iter();
         Some(GroupStatus {
             name: name.to_owned(),
@@ -43,7 +45,7 @@ impl KeyServer {
             generation: group.generation,
             policy_revision: group.policy_revision,
             proposals: proposals.map(ToString::to_string).collect(),
-            traffic_keys: traffic_keys(group, time),
+            traffic_keys: traffic_key_statuses(group, time),
             rekey_sa: group.rekey_sa.as_ref().map(|sa| RekeySaStatus {
                 spi: sa.spi.to_string(),
                 next_message_id: sa.next_message_id,
@@ -56,25 +58,27 @@ impl KeyServer {
             rekey_overdue_ms: next
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),
-            next_rekey_reason: next.map(|(_, need)| need.as_str().to_owned()),
+            next_rekey_reason: next.map(|(_, task)| task.as_str().to_owned()),
             last_rekey: self.last_rekey(group_id, group),
             rekeys: rekey_counts(group),
             members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
             sender_ids_used: group.sender_ids.used(),
-            sender_ids_capacity: group.sender_ids.available(group.policy.sender_id_bits),
-            sender_ids_set_aside: self.emergency.sender_ids_left(group_id, group.epoch),
-            members_without_quorum: u32::try_from(self.emergency.members_of(group_id))
+            sender_ids_capacity: group
+                .sender_ids
+                .unreserved_capacity(group.policy.sender_id_bits),
+            sender_ids_set_aside: self.degraded.sender_ids_left(group_id, group.epoch),
+            members_without_quorum: u32::try_from(self.degraded.member_count(group_id))
                 .unwrap_or(u32::MAX),
             pseudotime_ms: group.pseudotime_ms(time),
-            signing_key: group.signing_key.as_ref().map(signing_key),
-            next_signing_key: group.next_signing_key.as_ref().map(signing_key),
-            gdoi: group.policy.registration.gdoi.map(|_| gdoi(group)),
+            signing_key: group.signing_key.as_ref().map(signing_key_status),
+            next_signing_key: group.next_signing_key.as_ref().map(signing_key_status),
+            gdoi: group.policy.registration.gdoi.map(|_| gdoi_status(group)),
         })
     }
 
     /// Returns the members of a group, ordered by registration ID.
     pub fn members(&self, name: &str) -> Option<Vec<MemberRow>> {
-        let (_, group) = self.state.group_named(name)?;
+        let (_, group) = self.state.group_by_name(name)?;
         let row = |member: &Member| MemberRow {
             identity: member.identity.to_string(),
             registration_id: format!("{:016x}", member.registration_id),
@@ -88,26 +92,26 @@ impl KeyServer {
                 .copied(),
             missed_rekeys: member.missed_rekeys,
             acknowledges: member.acknowledges,
-            activity: activity(group, member),
+            activity: member_activity(group, member),
             version: None,
-            gdoi: member.speaks_gdoi(),
+            gdoi: member.uses_gdoi(),
         };
         Some(group.members.iter().map(row).collect())
     }
 
     /// Returns a group's evicted identities, in the format that
     /// [`AdminRequest::Evict`](super::AdminRequest::Evict) accepts.
-    pub fn evicted(&self, name: &str) -> Option<Vec<EvictedIdentity>> {
-        let (_, group) = self.state.group_named(name)?;
+    pub fn evicted_identities(&self, name: &str) -> Option<Vec<EvictedIdentity>> {
+        let (_, group) = self.state.group_by_name(name)?;
         let identity = |identity: &MemberIdentity| EvictedIdentity {
             identity: identity.to_string(),
-            exact: identity.exact(),
+            exact: identity.to_exact_string(),
         };
         Some(group.members.evicted().iter().map(identity).collect())
     }
 
     /// Returns the fingerprint of each group's rekey signing key, keyed by group name.
-    pub fn signing_keys(&self) -> BTreeMap<String, String> {
+    pub fn signing_key_fingerprints(&self) -> BTreeMap<String, String> {
         let groups = self.state.groups().values();
         groups
             .filter_map(|group| {
@@ -119,16 +123,16 @@ impl KeyServer {
 
     /// Returns the signing key of a group, for export.
     pub fn signing_key(&self, name: &str) -> Option<&SigningKey> {
-        self.state.group_named(name)?.1.signing_key.as_ref()
+        self.state.group_by_name(name)?.1.signing_key.as_ref()
     }
 
     /// Returns the hop limit and interface for a multicast address, if a group sends its rekeys to
     /// that address.
-    pub fn multicast_route(&self, to: std::net::IpAddr) -> Option<(u8, Option<&str>)> {
+    pub fn multicast_route(&self, destination: std::net::IpAddr) -> Option<(u8, Option<&str>)> {
         let groups = self.state.groups().values();
         let mut transports = groups.flat_map(|group| {
-            let under_way = group.sent.undelivered().map(|sent| &sent.transport);
-            std::iter::once(&group.policy.rekey.transport).chain(under_way)
+            let in_flight = group.sent.undelivered().map(|sent| &sent.transport);
+            std::iter::once(&group.policy.rekey.transport).chain(in_flight)
         });
         transports.find_map(|transport| match transport {
             RekeyTransport::Multicast {
@@ -136,21 +140,21 @@ impl KeyServer {
                 hop_limit,
                 interface,
                 ..
-            } if *address == to => Some((*hop_limit, interface.as_deref())),
+            } if *address == destination => Some((*hop_limit, interface.as_deref())),
             _ => None,
         })
     }
 
     fn last_rekey(&self, group_id: u32, group: &Group) -> Option<LastRekeyStatus> {
         let sent = group.sent.last()?;
-        let under_way = self
+        let acknowledged_so_far = self
             .work
             .get(&group_id)
-            .and_then(|work| work.delivery.acknowledged(sent.number));
+            .and_then(|work| work.delivery.acknowledged_count(sent.number));
         let acknowledged = match (sent.delivered, self.role == Role::Primary) {
             (true, _) => Some(sent.addressed.saturating_sub(sent.silent)),
             // The count is zero while the rekey is still waiting for replication.
-            (false, true) => Some(under_way.unwrap_or(0)),
+            (false, true) => Some(acknowledged_so_far.unwrap_or(0)),
             (false, false) => None,
         };
         Some(LastRekeyStatus {
@@ -164,8 +168,8 @@ impl KeyServer {
     }
 }
 
-fn gdoi(group: &Group) -> GdoiStatus {
-    let members = group.members.iter().filter(|member| member.speaks_gdoi());
+fn gdoi_status(group: &Group) -> GdoiStatus {
+    let members = group.members.iter().filter(|member| member.uses_gdoi());
     let losses = group.policy.gdoi_losses().into_iter();
     GdoiStatus {
         members: u32::try_from(members.count()).unwrap_or(u32::MAX),
@@ -175,19 +179,25 @@ fn gdoi(group: &Group) -> GdoiStatus {
 
 /// Returns the milliseconds until the first active SA runs out of traffic keys.
 fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
-    let chains = group.associations.slots().filter_map(|slot| slot.chain);
-    let last = |chain: &Chain| chain.keys().iter().map(TrafficKey::gone).max();
+    let chains = group
+        .associations
+        .chain_slots()
+        .filter_map(|slot| slot.chain);
+    let last_expiry = |chain: &KeyChain| chain.keys().iter().map(TrafficKey::expires_at).max();
     chains
-        .map(|chain| last(chain).map_or(0, |gone| gone.millis_since(time)))
+        .map(|chain| last_expiry(chain).map_or(0, |expiry| expiry.millis_since(time)))
         .min()
 }
 
-fn activity(group: &Group, member: &Member) -> MemberActivity {
+fn member_activity(group: &Group, member: &Member) -> MemberActivity {
     // Multicast rekeys are not acknowledged. This includes the rekey that switches the group to
     // unicast.
-    let last = group.sent.last().filter(|sent| sent.addresses(member));
-    let asked = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
-    match (&group.policy.rekey.transport, member.acknowledges && asked) {
+    let last = group.sent.last().filter(|sent| sent.has_recipient(member));
+    let ack_expected = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
+    match (
+        &group.policy.rekey.transport,
+        member.acknowledges && ack_expected,
+    ) {
         (RekeyTransport::Unicast, true) if member.missed_rekeys == 0 => MemberActivity::Active,
         (RekeyTransport::Unicast, true) => MemberActivity::Silent,
         (RekeyTransport::Unicast, false) | (RekeyTransport::Multicast { .. }, _) => {
@@ -196,11 +206,11 @@ fn activity(group: &Group, member: &Member) -> MemberActivity {
     }
 }
 
-fn traffic_keys(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
+fn traffic_key_statuses(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
     let mut rows = Vec::new();
     for (association, family, chain) in group.associations.chains() {
         let current = chain.current(time).map(|key| key.number);
-        for key in chain.keys().iter().filter(|key| key.gone() > time) {
+        for key in chain.keys().iter().filter(|key| key.expires_at() > time) {
             let state = if association.removed || key.retired.is_some() {
                 TrafficKeyState::Retiring
             } else if key.activates > time {
@@ -217,7 +227,7 @@ fn traffic_keys(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
                 number: key.number,
                 state,
                 activates_in_ms: key.activates.millis_since(time),
-                lifetime_left_ms: key.gone().millis_since(time),
+                lifetime_left_ms: key.expires_at().millis_since(time),
             });
         }
     }
@@ -225,18 +235,18 @@ fn traffic_keys(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
 }
 
 fn rekey_counts(group: &Group) -> RekeyCounts {
-    let of = |reason: RekeyReason| group.rekeys.get(&reason).copied().unwrap_or(0);
+    let count = |reason: RekeyReason| group.rekeys.get(&reason).copied().unwrap_or(0);
     RekeyCounts {
-        traffic_key: of(RekeyReason::TrafficKey) + of(RekeyReason::TrafficKeyVolume),
-        key_encryption_key: of(RekeyReason::KeyEncryptionKey),
-        policy: of(RekeyReason::Policy) + of(RekeyReason::SigningKey),
-        triggered: of(RekeyReason::Triggered) + of(RekeyReason::Replaced),
-        eviction: of(RekeyReason::Eviction) + of(RekeyReason::EvictionTrafficKeys),
-        epoch: of(RekeyReason::Epoch),
+        traffic_key: count(RekeyReason::TrafficKey) + count(RekeyReason::TrafficKeyVolume),
+        key_encryption_key: count(RekeyReason::KeyEncryptionKey),
+        policy: count(RekeyReason::Policy) + count(RekeyReason::SigningKey),
+        triggered: count(RekeyReason::Triggered) + count(RekeyReason::Replaced),
+        eviction: count(RekeyReason::Eviction) + count(RekeyReason::EvictionTrafficKeys),
+        epoch: count(RekeyReason::Epoch),
     }
 }
 
-fn signing_key(key: &SigningKey) -> SigningKeyStatus {
+fn signing_key_status(key: &SigningKey) -> SigningKeyStatus {
     SigningKeyStatus {
         label: key.label.clone(),
         algorithm: algorithm_name(key.algorithm).to_owned(),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::{with_marker, without_marker};
+use gikev2::exchange::datagram::{add_non_esp_marker, strip_non_esp_marker};
 use gikev2::rekey::time;
 use gikev2::wire::RekeySpi;
 use gikev2::{Entropy, Transmit};
@@ -23,11 +23,11 @@ use crate::state::group::Group;
 use crate::state::membership::Member;
 
 /// Clock skew below this threshold is harmless and is ignored.
-const APART: Duration = Duration::from_secs(1);
+const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Time after a rekey during which a member that is ahead triggers no further resync, because the
 /// member may not have corrected its pseudotime yet.
-const TOLD_MS: u64 = 60_000;
+const RESYNC_COOLDOWN_MS: u64 = 60_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
 #[derive(Clone, Copy)]
@@ -51,16 +51,16 @@ impl UnixClock {
 /// Groups that need a pseudotime resync, with how far their members may be ahead of this key
 /// server.
 #[derive(Debug, Default)]
-pub(super) struct Doubts(BTreeMap<u32, Duration>);
+pub(super) struct ClockResyncs(BTreeMap<u32, Duration>);
 
-impl Doubts {
-    pub(super) fn ahead(&self, group_id: u32) -> Option<Duration> {
+impl ClockResyncs {
+    pub(super) fn max_skew(&self, group_id: u32) -> Option<Duration> {
         self.0.get(&group_id).copied()
     }
 
     /// Requests a resync for a group with a member that is `ahead`. Returns `true` if no resync was
     /// pending for the group.
-    fn add(&mut self, group_id: u32, ahead: Duration) -> bool {
+    fn request(&mut self, group_id: u32, ahead: Duration) -> bool {
         let known = self.0.get(&group_id).copied();
         self.0
             .insert(group_id, known.unwrap_or_default().max(ahead));
@@ -68,7 +68,7 @@ impl Doubts {
     }
 
     /// Clears a group's pending resync, for example after a rekey has been committed.
-    pub(super) fn settle(&mut self, group_id: u32) {
+    pub(super) fn clear(&mut self, group_id: u32) {
         self.0.remove(&group_id);
     }
 }
@@ -83,7 +83,7 @@ impl KeyServer {
     pub(super) fn group_time(&self, now: Instant) -> LogTime {
         match self.role {
             Role::Primary => self.clock.read(now),
-            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower(now),
+            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower_time(now),
         }
     }
 
@@ -94,11 +94,12 @@ impl KeyServer {
     /// snapshot. These cases are indistinguishable, so the state is treated as stale. A primary
     /// replaces all keys, which also resynchronises the members' pseudotime. The pseudotime does
     /// not follow the wall clock, which can be set to any value.
-    pub fn handle_standstill(&mut self, now: Instant, stood: Duration, entropy: &mut dyn Entropy) {
-        if stood < APART {
+    pub fn handle_suspension(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
+        if gap < CLOCK_SKEW_THRESHOLD {
             return;
         }
-        self.audit.push_back(AuditEvent::StoodStill { stood });
+        self.audit
+            .push_back(AuditEvent::Suspended { duration: gap });
         self.start_reset();
         if self.role != Role::Primary {
             self.reset = None;
@@ -108,64 +109,68 @@ impl KeyServer {
 
     /// Responds to a pseudotime query or a registration check. Returns `false` if the datagram is
     /// neither.
-    pub(super) fn handle_time_question(
+    pub(super) fn handle_time_query(
         &mut self,
         now: Instant,
         local: SocketAddr,
         remote: SocketAddr,
         datagram: &[u8],
     ) -> bool {
-        let Some(question) =
-            without_marker(local, remote, datagram).and_then(|message| time::parse(message).ok())
+        let Some(query) = strip_non_esp_marker(local, remote, datagram)
+            .and_then(|message| time::parse(message).ok())
         else {
             return false;
         };
         // A secondary that has just started knows neither the time nor the latest registrations.
-        let is_informed = match self.role {
+        let can_respond = match self.role {
             Role::Primary => true,
-            Role::Secondary { .. } => self.current && self.clock.follows(),
+            Role::Secondary { .. } => self.state_is_current && self.clock.is_synced_to_primary(),
             Role::NoQuorum => false,
         };
-        if !is_informed {
+        if !can_respond {
             return true;
         }
         let time = self.group_time(now);
-        let asker = self.state.groups().iter().find_map(|(group_id, group)| {
-            let member = group.members.get(question.registration_id)?;
+        let requester = self.state.groups().iter().find_map(|(group_id, group)| {
+            let member = group.members.get(query.registration_id)?;
             let key = member.acknowledgement_key.to_secret();
-            let position = question.rekey_position();
-            let current = position.is_none_or(|position| is_up_to_date(group, member, position));
-            (current && question.verify(&key)).then_some((*group_id, group, key))
+            let position = query.rekey_position();
+            let up_to_date = position.is_none_or(|position| is_up_to_date(group, member, position));
+            (up_to_date && query.verify(&key)).then_some((*group_id, group, key))
         });
-        let Some((group_id, group, key)) = asker else {
-            if question.rekey_position().is_some()
-                && let Ok(response) = question.register_again()
+        let Some((group_id, group, key)) = requester else {
+            if query.rekey_position().is_some()
+                && let Ok(response) = query.build_register_again()
             {
                 self.transmits.push_back(Transmit {
                     local,
                     remote,
-                    payload: with_marker(local, remote, response),
+                    payload: add_non_esp_marker(local, remote, response),
                 });
             }
             return true;
         };
         let pseudotime_ms = group.pseudotime_ms(time);
-        if let Ok(answer) = question.answer(pseudotime_ms, &key) {
+        if let Ok(time_response) = query.build_response(pseudotime_ms, &key) {
             self.transmits.push_back(Transmit {
                 local,
                 remote,
-                payload: with_marker(local, remote, answer),
+                payload: add_non_esp_marker(local, remote, time_response),
             });
         }
-        let ahead = Duration::from_millis(question.estimate_ms.saturating_sub(pseudotime_ms));
+        let ahead = Duration::from_millis(query.estimate_ms.saturating_sub(pseudotime_ms));
         let last = group.sent.last();
-        let told = last.is_some_and(|sent| time.millis_since(sent.committed) < TOLD_MS);
-        if self.role == Role::Primary && ahead >= APART && !told && self.doubts.add(group_id, ahead)
+        let recently_rekeyed =
+            last.is_some_and(|sent| time.millis_since(sent.committed) < RESYNC_COOLDOWN_MS);
+        if self.role == Role::Primary
+            && ahead >= CLOCK_SKEW_THRESHOLD
+            && !recently_rekeyed
+            && self.clock_resyncs.request(group_id, ahead)
         {
-            self.agenda.set(group_id, Some(now));
+            self.timers.set(group_id, Some(now));
             self.audit.push_back(AuditEvent::MemberAhead {
                 group: group.policy.name.clone(),
-                registration_id: question.registration_id,
+                registration_id: query.registration_id,
                 ahead,
             });
         }

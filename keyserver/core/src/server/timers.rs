@@ -9,44 +9,44 @@ use crate::state::State;
 
 /// The time at which each group is next checked for pending work. Not replicated.
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
+pub(super) struct GroupTimers {
     due: BTreeMap<u32, Instant>,
-    in_order: BTreeSet<(Instant, u32)>,
+    by_deadline: BTreeSet<(Instant, u32)>,
     /// Time of the next check of all groups, or `None` to check immediately. The periodic check
     /// picks up work for which no timer was set.
-    all: Option<Instant>,
+    next_full_scan: Option<Instant>,
 }
 
-impl Agenda {
+impl GroupTimers {
     /// Schedules an immediate check of all groups, because their timers may be stale.
-    pub(super) fn look_at_all(&mut self) {
-        self.all = None;
+    pub(super) fn request_full_scan(&mut self) {
+        self.next_full_scan = None;
     }
 
     /// Sets a group's timer to `due`, replacing any previous value. `None` cancels the timer.
     pub(super) fn set(&mut self, group_id: u32, due: Option<Instant>) {
-        let before = match due {
+        let previous = match due {
             Some(due) => self.due.insert(group_id, due),
             None => self.due.remove(&group_id),
         };
-        if let Some(before) = before {
-            self.in_order.remove(&(before, group_id));
+        if let Some(previous) = previous {
+            self.by_deadline.remove(&(previous, group_id));
         }
-        self.in_order.extend(due.map(|due| (due, group_id)));
+        self.by_deadline.extend(due.map(|due| (due, group_id)));
     }
 
     /// Returns the groups that are due and clears their timers. The caller must set the timers
     /// again.
-    pub(super) fn take(&mut self, now: Instant, state: &State) -> Vec<u32> {
-        if self.all.is_none_or(|all| all <= now) {
+    pub(super) fn take_due(&mut self, now: Instant, state: &State) -> Vec<u32> {
+        if self.next_full_scan.is_none_or(|scan_at| scan_at <= now) {
             *self = Self {
-                all: Some(now + TICK_INTERVAL),
+                next_full_scan: Some(now + TICK_INTERVAL),
                 ..Self::default()
             };
             return state.groups().keys().copied().collect();
         }
         let mut groups = Vec::new();
-        while let Some((due, group_id)) = self.in_order.first().copied()
+        while let Some((due, group_id)) = self.by_deadline.first().copied()
             && due <= now
         {
             self.set(group_id, None);
@@ -56,9 +56,9 @@ impl Agenda {
     }
 
     /// Returns when the next group is due.
-    pub(super) fn next(&self, now: Instant) -> Option<Instant> {
-        match self.all {
-            Some(_) => self.in_order.first().map(|(due, _)| *due),
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        match self.next_full_scan {
+            Some(_) => self.by_deadline.first().map(|(due, _)| *due),
             None => Some(now),
         }
     }

@@ -22,103 +22,103 @@ use gikev2::responder::{Grant, IkeSaHandle, RegistrationHandle, RegistrationRequ
 use gikev2::wire::SaPolicy;
 
 use super::{KeyServer, Role};
-use crate::audit::{AuditEvent, RefusalCause};
+use crate::audit::{AuditEvent, RejectionCause};
 use crate::identity::MemberIdentity;
 use crate::log_time::LogTime;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
-use crate::state::sender_id::{MAXIMUM_PER_REGISTRATION, SenderIds};
+use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
 
 /// Time without a quorum after which this key server accepts degraded registrations. A normal
 /// failover is faster, and waiting for it saves members a second registration.
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a rejected first attempt is remembered. Before the member retries here, it tries all
 /// other key servers, each of which may time out.
-const COMES_BACK: Duration = Duration::from_secs(600);
+const RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
-const IKE_SAS_PER_MEMBER: usize = 4;
+const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 
 /// Number of Sender-IDs to reserve per group member. All members may have to register with this key
 /// server, some repeatedly, and a member needs one Sender-ID per queue.
-const PER_MEMBER: u32 = 16;
+const RESERVED_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
-const SMALL_GROUP: u32 = 256;
+const SMALL_GROUP_RESERVED_IDS: u32 = 256;
 /// One reservation takes at most the epoch's Sender-ID capacity divided by this value.
-const LARGEST_PART: u64 = 256;
+const RESERVATION_CAPACITY_DIVISOR: u64 = 256;
 /// Minimum size of a Sender-ID reservation. A group whose capacity only allows a smaller
 /// reservation gets none.
-const FEWEST: u32 = 16;
+const MIN_RESERVED_IDS: u32 = 16;
 
 /// State for operating without a quorum: the reserved Sender-IDs and the degraded registrations.
-pub(super) struct Emergency {
+pub(super) struct DegradedMode {
     /// The time at which the quorum was lost, or `None` while there is a quorum.
-    since: Option<Instant>,
+    quorum_lost_at: Option<Instant>,
     /// Whether the `QuorumLost` audit event has been emitted.
-    told: bool,
-    blocks: BTreeMap<u32, Block>,
+    loss_reported: bool,
+    blocks: BTreeMap<u32, SenderIdBlock>,
     /// Sender-ID reservations that are proposed but not applied yet, keyed by group ID.
-    asked: BTreeMap<u32, CommandKey>,
+    pending_reservations: BTreeMap<u32, CommandKey>,
     /// The time of each member's last rejected attempt, keyed by group ID and identity.
-    turned_away: BTreeMap<(u32, MemberIdentity), Instant>,
+    rejected_at: BTreeMap<(u32, MemberIdentity), Instant>,
     /// Members that registered without a quorum, keyed by the IKE SA that is deleted when the
     /// quorum returns.
-    members: BTreeMap<IkeSaHandle, Guest>,
+    members: BTreeMap<IkeSaHandle, DegradedRegistration>,
 }
 
 /// A member that registered without a quorum.
-struct Guest {
+struct DegradedRegistration {
     identity: MemberIdentity,
     groups: BTreeSet<u32>,
 }
 
 /// A range of one epoch's Sender-IDs that only this key server may grant.
-struct Block {
+struct SenderIdBlock {
     epoch: u64,
-    left: Range<u32>,
+    remaining: Range<u32>,
     /// Whether no more Sender-IDs can be reserved in this epoch.
-    last: bool,
+    is_last: bool,
 }
 
-impl Emergency {
+impl DegradedMode {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            since: Some(now),
-            told: false,
+            quorum_lost_at: Some(now),
+            loss_reported: false,
             blocks: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            turned_away: BTreeMap::new(),
+            pending_reservations: BTreeMap::new(),
+            rejected_at: BTreeMap::new(),
             members: BTreeMap::new(),
         }
     }
 
     /// Discards all Sender-ID reservations, which may no longer belong to this key server after the
     /// state was replaced. Returns the pending reservation commands.
-    pub(super) fn forget_blocks(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
+    pub(super) fn discard_reservations(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
         self.blocks.clear();
-        std::mem::take(&mut self.asked).into_values()
+        std::mem::take(&mut self.pending_reservations).into_values()
     }
 
     /// Discards the reservations of a deleted group. A group that is recreated with the same ID
     /// restarts its Sender-ID counter.
-    pub(super) fn forget_group(&mut self, group_id: u32) {
+    pub(super) fn remove_group(&mut self, group_id: u32) {
         self.blocks.remove(&group_id);
-        self.asked.remove(&group_id);
+        self.pending_reservations.remove(&group_id);
     }
 
-    pub(super) fn ike_sa_closed(&mut self, ike_sa: IkeSaHandle) {
+    pub(super) fn handle_ike_sa_closed(&mut self, ike_sa: IkeSaHandle) {
         self.members.remove(&ike_sa);
     }
 
     /// Returns when to report the quorum as lost, because the outage has outlasted a normal
     /// failover.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.since
-            .filter(|_| !self.told)
-            .map(|since| since + PATIENCE)
+        self.quorum_lost_at
+            .filter(|_| !self.loss_reported)
+            .map(|lost_at| lost_at + QUORUM_LOSS_TIMEOUT)
     }
 
     /// Returns the number of reserved Sender-IDs that remain for a group in `epoch`.
@@ -126,45 +126,50 @@ impl Emergency {
         self.blocks
             .get(&group_id)
             .filter(|block| block.epoch == epoch)
-            .map_or(0, |block| block.left.end.saturating_sub(block.left.start))
+            .map_or(0, |block| {
+                block.remaining.end.saturating_sub(block.remaining.start)
+            })
     }
 
     /// Returns the number of group members that registered without a quorum and have not
     /// re-registered.
-    pub(super) fn members_of(&self, group_id: u32) -> usize {
-        let guests = self.members.values();
-        let of_group = guests.filter(|guest| guest.groups.contains(&group_id));
-        let identities: BTreeSet<_> = of_group.map(|guest| &guest.identity).collect();
+    pub(super) fn member_count(&self, group_id: u32) -> usize {
+        let entries = self.members.values();
+        let in_group = entries.filter(|entry| entry.groups.contains(&group_id));
+        let identities: BTreeSet<_> = in_group.map(|entry| &entry.identity).collect();
         identities.len()
     }
 
     /// Records a registration attempt. Returns whether the same member was rejected within
     /// `RETRY_WINDOW`.
-    fn comes_back(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
-        self.turned_away
-            .retain(|_, at| now.saturating_duration_since(*at) < COMES_BACK);
+    fn record_attempt(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
+        self.rejected_at
+            .retain(|_, at| now.saturating_duration_since(*at) < RETRY_WINDOW);
         let member = (group_id, identity.clone());
-        self.turned_away.insert(member, now).is_some()
+        self.rejected_at.insert(member, now).is_some()
     }
 
     /// Records a degraded registration over `ike_sa`. Returns an older IKE SA to delete if the
     /// member now has too many.
-    fn admit(
+    fn record_registration(
         &mut self,
         ike_sa: IkeSaHandle,
         group_id: u32,
         identity: &MemberIdentity,
     ) -> Option<IkeSaHandle> {
-        self.turned_away.remove(&(group_id, identity.clone()));
-        let guest = self.members.entry(ike_sa).or_insert_with(|| Guest {
-            identity: identity.clone(),
-            groups: BTreeSet::new(),
-        });
-        guest.groups.insert(group_id);
-        let own = self.members.iter();
-        let own = own.filter(|(_, guest)| guest.identity == *identity);
-        let mut newest_first = own.map(|(ike_sa, _)| *ike_sa).rev();
-        newest_first.nth(IKE_SAS_PER_MEMBER)
+        self.rejected_at.remove(&(group_id, identity.clone()));
+        let entry = self
+            .members
+            .entry(ike_sa)
+            .or_insert_with(|| DegradedRegistration {
+                identity: identity.clone(),
+                groups: BTreeSet::new(),
+            });
+        entry.groups.insert(group_id);
+        let same_member = self.members.iter();
+        let same_member = same_member.filter(|(_, entry)| entry.identity == *identity);
+        let mut newest_first = same_member.map(|(ike_sa, _)| *ike_sa).rev();
+        newest_first.nth(MAX_IKE_SAS_PER_MEMBER)
     }
 
     /// Takes Sender-IDs from the group's reserved block.
@@ -172,39 +177,41 @@ impl Emergency {
     /// Returns `None` if there is no block, even if no Sender-ID is requested. A block shows that
     /// this key server has had a quorum since startup, so it knows the time and which keys have
     /// expired.
-    fn take_sender_ids(&mut self, group_id: u32, epoch: u64, wanted: u32) -> Option<Vec<u32>> {
-        let wanted = wanted.min(MAXIMUM_PER_REGISTRATION);
+    fn take_sender_ids(&mut self, group_id: u32, epoch: u64, requested: u32) -> Option<Vec<u32>> {
+        let requested = requested.min(MAX_SENDER_IDS_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
-        let end = block.left.start.checked_add(wanted)?;
-        if block.epoch != epoch || end > block.left.end {
+        let end = block.remaining.start.checked_add(requested)?;
+        if block.epoch != epoch || end > block.remaining.end {
             return None;
         }
-        let granted = (block.left.start..end).collect();
-        block.left.start = end;
+        let granted = (block.remaining.start..end).collect();
+        block.remaining.start = end;
         Some(granted)
     }
 }
 
 impl KeyServer {
     /// Records the loss or return of the quorum after a role update.
-    pub(super) fn watch_quorum(&mut self, now: Instant) {
+    pub(super) fn update_quorum_state(&mut self, now: Instant) {
         if self.role == Role::NoQuorum {
-            self.emergency.since.get_or_insert(now);
+            self.degraded.quorum_lost_at.get_or_insert(now);
             return;
         }
-        self.emergency.turned_away.clear();
-        if self.emergency.since.take().is_some() && std::mem::take(&mut self.emergency.told) {
+        self.degraded.rejected_at.clear();
+        if self.degraded.quorum_lost_at.take().is_some()
+            && std::mem::take(&mut self.degraded.loss_reported)
+        {
             self.audit.push_back(AuditEvent::QuorumRestored {
-                members: self.emergency.members.len(),
+                members: self.degraded.members.len(),
             });
         }
     }
 
     /// Emits `QuorumLost` once the quorum has been unavailable for longer than a normal failover
     /// takes.
-    pub(super) fn notice_lost_quorum(&mut self, now: Instant) {
-        if self.emergency.poll_timeout().is_some_and(|due| due <= now) {
-            self.emergency.told = true;
+    pub(super) fn report_lost_quorum(&mut self, now: Instant) {
+        if self.degraded.poll_timeout().is_some_and(|due| due <= now) {
+            self.degraded.loss_reported = true;
             self.audit.push_back(AuditEvent::QuorumLost);
         }
     }
@@ -217,43 +224,53 @@ impl KeyServer {
         groups: &[u32],
         entropy: &mut dyn Entropy,
     ) {
-        for (ike_sa, _) in std::mem::take(&mut self.emergency.members) {
+        for (ike_sa, _) in std::mem::take(&mut self.degraded.members) {
             self.responder.delete_ike_sa(now, ike_sa, entropy);
         }
         for &group_id in groups {
-            let asked = self.emergency.asked.get(&group_id);
-            if !asked.is_some_and(|key| self.proposals.contains(key))
+            let pending = self.degraded.pending_reservations.get(&group_id);
+            if !pending.is_some_and(|key| self.proposals.contains(key))
                 && let Some(group) = self.state.group(group_id)
-                && let Some(count) = lacks(group, self.emergency.blocks.get(&group_id))
+                && let Some(count) =
+                    sender_ids_to_reserve(group, self.degraded.blocks.get(&group_id))
             {
                 let key = self.propose(now, Action::SetSenderIdsAside { group_id, count }, entropy);
-                self.emergency.asked.insert(group_id, key);
+                self.degraded.pending_reservations.insert(group_id, key);
             }
         }
     }
 
     /// Stores the result of a Sender-ID reservation. Ignores reservations made by other key
     /// servers.
-    pub(super) fn take_set_aside(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
-        if self.emergency.asked.get(&group_id) != Some(key) {
+    pub(super) fn handle_reservation_outcome(
+        &mut self,
+        group_id: u32,
+        key: &CommandKey,
+        outcome: &Outcome,
+    ) {
+        if self.degraded.pending_reservations.get(&group_id) != Some(key) {
             return;
         }
-        self.emergency.asked.remove(&group_id);
+        self.degraded.pending_reservations.remove(&group_id);
         let Some(epoch) = self.state.group(group_id).map(|group| group.epoch) else {
             return;
         };
-        let before = self.emergency.blocks.remove(&group_id);
-        let before = before.filter(|block| block.epoch == epoch);
-        let (left, last) = match outcome {
+        let previous = self.degraded.blocks.remove(&group_id);
+        let previous = previous.filter(|block| block.epoch == epoch);
+        let (remaining, is_last) = match outcome {
             Outcome::SenderIdsSetAside { first, count } => {
                 (*first..first.saturating_add(*count), false)
             }
             // The reservation failed. Keep the rest of the previous block if it belongs to this
             // epoch, and stop reserving.
-            _ => (before.map_or(0..0, |block| block.left), true),
+            _ => (previous.map_or(0..0, |block| block.remaining), true),
         };
-        let block = Block { epoch, left, last };
-        self.emergency.blocks.insert(group_id, block);
+        let block = SenderIdBlock {
+            epoch,
+            remaining,
+            is_last,
+        };
+        self.degraded.blocks.insert(group_id, block);
     }
 
     /// Registers a member using only committed state, if the group's policy allows registration
@@ -266,38 +283,47 @@ impl KeyServer {
         identity: &MemberIdentity,
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
-    ) -> Result<(), RefusalCause> {
+    ) -> Result<(), RejectionCause> {
         let time = self.group_time(now);
         let ike_sa = handle.ike_sa();
-        let comes_back = self.emergency.comes_back(now, group_id, identity);
-        let known = self.emergency.members.get(&ike_sa);
-        let group = self.state.group(group_id).ok_or(RefusalCause::Group)?;
-        let since = self.emergency.since;
-        let gone = since.is_some_and(|since| now.saturating_duration_since(since) >= PATIENCE);
+        let is_retry = self.degraded.record_attempt(now, group_id, identity);
+        let known = self.degraded.members.get(&ike_sa);
+        let group = self
+            .state
+            .group(group_id)
+            .ok_or(RejectionCause::GroupNotFound)?;
+        let lost_at = self.degraded.quorum_lost_at;
+        let quorum_lost = lost_at
+            .is_some_and(|lost_at| now.saturating_duration_since(lost_at) >= QUORUM_LOSS_TIMEOUT);
         // A member that already has a degraded registration on this IKE SA is rejected. It must try
         // another key server for a full registration.
-        if !gone
-            || !comes_back
+        if !quorum_lost
+            || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse
-            || known.is_some_and(|guest| guest.groups.contains(&group_id))
+            || known.is_some_and(|entry| entry.groups.contains(&group_id))
             || !has_current_keys(group, time)
         {
-            return Err(RefusalCause::NoQuorum);
+            return Err(RejectionCause::NoQuorum);
         }
-        let wanted = request.sender_ids.map_or(0, |wanted| wanted.max(1));
+        let requested = request.sender_ids.map_or(0, |requested| requested.max(1));
         let sender_ids = self
-            .emergency
-            .take_sender_ids(group_id, group.epoch, wanted)
-            .ok_or(RefusalCause::NoQuorum)?;
-        let grant = registration::traffic_grant(group, sender_ids.clone(), time);
-        let until = now + longest_life(&grant);
+            .degraded
+            .take_sender_ids(group_id, group.epoch, requested)
+            .ok_or(RejectionCause::NoQuorum)?;
+        let grant = registration::build_traffic_grant(group, sender_ids.clone(), time);
+        let until = now + max_key_lifetime(&grant);
         let group = group.policy.name.clone();
-        self.registrations.pace.count(time, group_id, identity);
+        self.registrations
+            .rate_limiter
+            .record(time, group_id, identity);
         // The call fails on a stale handle, which means that the member abandoned the exchange. Its
         // Sender-IDs are not reused.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             self.responder.keep_ike_sa(ike_sa, until);
-            if let Some(oldest) = self.emergency.admit(ike_sa, group_id, identity) {
+            if let Some(oldest) = self
+                .degraded
+                .record_registration(ike_sa, group_id, identity)
+            {
                 self.responder.delete_ike_sa(now, oldest, entropy);
             }
             self.audit.push_back(AuditEvent::RegisteredWithoutQuorum {
@@ -312,23 +338,23 @@ impl KeyServer {
 }
 
 /// Returns how many Sender-IDs to reserve for a group now, or `None` if no reservation is needed.
-fn lacks(group: &Group, block: Option<&Block>) -> Option<u32> {
+fn sender_ids_to_reserve(group: &Group, block: Option<&SenderIdBlock>) -> Option<u32> {
     if group.rekey_sa.is_none() || group.policy.registration.without_quorum == WithoutQuorum::Refuse
     {
         return None;
     }
-    let capacity = SenderIds::capacity(group.policy.sender_id_bits);
-    let most = u32::try_from(capacity / LARGEST_PART).unwrap_or(u32::MAX);
+    let capacity = SenderIdAllocator::capacity(group.policy.sender_id_bits);
+    let max_count = u32::try_from(capacity / RESERVATION_CAPACITY_DIVISOR).unwrap_or(u32::MAX);
     let members = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
-    let wanted = members
-        .saturating_mul(PER_MEMBER)
-        .max(SMALL_GROUP)
-        .min(most);
+    let desired = members
+        .saturating_mul(RESERVED_IDS_PER_MEMBER)
+        .max(SMALL_GROUP_RESERVED_IDS)
+        .min(max_count);
     let enough = block.is_some_and(|block| {
-        let left = block.left.end.saturating_sub(block.left.start);
-        block.epoch == group.epoch && (block.last || left >= wanted / 2)
+        let remaining = block.remaining.end.saturating_sub(block.remaining.start);
+        block.epoch == group.epoch && (block.is_last || remaining >= desired / 2)
     });
-    (wanted >= FEWEST && !enough).then_some(wanted)
+    (desired >= MIN_RESERVED_IDS && !enough).then_some(desired)
 }
 
 /// Returns whether every active security association has a usable key at `time`.
@@ -341,10 +367,10 @@ fn has_current_keys(group: &Group, time: LogTime) -> bool {
 }
 
 /// Returns the longest lifetime among the traffic keys in `grant`.
-fn longest_life(grant: &Grant) -> Duration {
-    let lives = grant.gsa.policies.iter().filter_map(|policy| match policy {
+fn max_key_lifetime(grant: &Grant) -> Duration {
+    let lifetimes = grant.gsa.policies.iter().filter_map(|policy| match policy {
         SaPolicy::Data(data) => data.lifetime_seconds,
         _ => None,
     });
-    Duration::from_secs(lives.max().unwrap_or(0).into())
+    Duration::from_secs(lifetimes.max().unwrap_or(0).into())
 }

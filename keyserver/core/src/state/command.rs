@@ -20,7 +20,7 @@ use crate::state::rekey_sa::RekeySa;
 use crate::state::spi::{DataSpi, RekeySaSpi};
 
 /// Format version, stored in the first byte of an encoded command.
-const FORMAT: u8 = 6;
+const FORMAT_VERSION: u8 = 6;
 
 /// The idempotency key of a command. Proposing a command again with the same key changes nothing
 /// and returns the same outcome.
@@ -44,7 +44,7 @@ pub struct Command {
 impl Command {
     /// Returns whether the command has a timestamp. The tick that a secondary proposes to confirm
     /// its state has no timestamp.
-    pub fn has_time(&self) -> bool {
+    pub fn has_timestamp(&self) -> bool {
         self.time != LogTime::ZERO
     }
 
@@ -52,16 +52,16 @@ impl Command {
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let policy = self.action.policy();
         let gdoi = policy.and_then(|policy| policy.registration.gdoi.as_ref());
-        crate::snapshot::encode_with(FORMAT, self, gdoi)
+        crate::snapshot::encode_with_extension(FORMAT_VERSION, self, gdoi)
     }
 
     /// Decodes the output of [`Self::encode`]. Fails with [`CodecError`] if the format version
     /// differs or the data is corrupt.
-    pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
-        let (mut command, rest) = crate::snapshot::decode_first::<Self>(FORMAT, octets)?;
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let (mut command, rest) = crate::snapshot::decode_prefix::<Self>(FORMAT_VERSION, bytes)?;
         match command.action.policy_mut() {
-            Some(policy) => policy.registration.gdoi = crate::snapshot::addition(rest)?,
-            None => crate::snapshot::end(rest)?,
+            Some(policy) => policy.registration.gdoi = crate::snapshot::decode_extension(rest)?,
+            None => crate::snapshot::ensure_consumed(rest)?,
         }
         Ok(command)
     }
@@ -234,7 +234,7 @@ impl RekeyReason {
 
 /// The state a rekey was planned against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Expectation {
+pub struct RekeyPrecondition {
     /// Generation of the group.
     pub generation: u64,
     /// Number of SPIs allocated so far across all groups.
@@ -248,7 +248,7 @@ pub struct Expectation {
 pub struct Rekey {
     pub group_id: u32,
     /// The state that the rekey was planned against.
-    pub expected: Expectation,
+    pub expected: RekeyPrecondition,
     pub reason: RekeyReason,
     /// The new policy that takes effect with this rekey, if any.
     pub policy: Option<Box<GroupPolicy>>,
@@ -258,7 +258,7 @@ pub struct Rekey {
     pub rekey_sa: Option<NewRekeySa>,
     pub traffic_keys: Vec<NewTrafficKey>,
     /// Staged traffic keys whose activation time changes.
-    pub rescheduled: Vec<Rescheduled>,
+    pub rescheduled: Vec<RescheduledKey>,
     /// Traffic keys that are deleted early, with their deletion times.
     pub retired: Vec<(DataSpi, LogTime)>,
     /// Whether the next signing key becomes the active signing key. This rekey's message is still
@@ -270,12 +270,12 @@ pub struct Rekey {
 
 impl Rekey {
     /// Returns the registrations that this rekey excludes.
-    pub(crate) fn excluded(&self) -> impl Iterator<Item = &Excluded> {
+    pub(crate) fn excluded(&self) -> impl Iterator<Item = &ExcludedMember> {
         self.rekey_sa.iter().flat_map(|sa| &sa.excluded)
     }
 
     /// Returns whether this rekey creates the traffic key with `spi`.
-    pub(crate) fn brings(&self, spi: DataSpi) -> bool {
+    pub(crate) fn adds_traffic_key(&self, spi: DataSpi) -> bool {
         self.traffic_keys.iter().any(|key| key.spi == spi)
     }
 }
@@ -298,14 +298,14 @@ pub struct NewRekeySa {
     pub ends: LogTime,
     /// The excluded registrations. The first entry is evicted, and the remaining members may
     /// register again.
-    pub excluded: Vec<Excluded>,
+    pub excluded: Vec<ExcludedMember>,
     /// The key tree change that enforces the exclusion.
     pub tree: Option<TreeUpdate>,
 }
 
 impl NewRekeySa {
     /// Returns the Rekey SA's initial state, with `time` as its start time.
-    pub(crate) fn begun(&self, time: LogTime) -> RekeySa {
+    pub(crate) fn to_rekey_sa(&self, time: LogTime) -> RekeySa {
         RekeySa {
             spi: self.spi,
             keying_material: self.keying_material.clone(),
@@ -319,7 +319,7 @@ impl NewRekeySa {
 /// A member that a rekey excludes. The member is sent the rekey once, so that it stops immediately
 /// if it is well-behaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Excluded {
+pub struct ExcludedMember {
     pub registration_id: u64,
     /// The key server address and port that the member registered at.
     pub local: SocketAddr,
@@ -327,7 +327,7 @@ pub struct Excluded {
     pub remote: SocketAddr,
 }
 
-impl From<&Member> for Excluded {
+impl From<&Member> for ExcludedMember {
     fn from(member: &Member) -> Self {
         Self {
             registration_id: member.registration_id,
@@ -354,7 +354,7 @@ pub struct NewTrafficKey {
 
 /// New activation and expiry times for a staged traffic key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rescheduled {
+pub struct RescheduledKey {
     pub spi: DataSpi,
     /// The time at which senders start to use the key.
     pub activates: LogTime,
@@ -376,13 +376,13 @@ pub struct RekeyDatagrams {
 
 impl RekeyDatagrams {
     /// Returns the GDOI datagrams if `gdoi` is set, and the G-IKEv2 datagrams otherwise.
-    pub fn of(&self, gdoi: bool) -> impl Iterator<Item = &Vec<u8>> {
+    pub fn for_protocol(&self, gdoi: bool) -> impl Iterator<Item = &Vec<u8>> {
         let datagrams = self.datagrams.iter();
-        datagrams.filter(move |datagram| gdoi::wire::is_message(datagram) == gdoi)
+        datagrams.filter(move |datagram| gdoi::wire::is_gdoi_message(datagram) == gdoi)
     }
 
     /// Returns whether the GSA_REKEY is split into IKE fragments (RFC 9838 §2.4.1.2).
-    pub fn is_cut(&self) -> bool {
-        self.of(false).nth(1).is_some()
+    pub fn is_fragmented(&self) -> bool {
+        self.for_protocol(false).nth(1).is_some()
     }
 }

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::key_tree::GroupTree;
 use super::membership::{Member, Membership};
 use super::rekey_sa::RekeySa;
-use super::sender_id::SenderIds;
+use super::sender_id::SenderIdAllocator;
 use super::sent_rekeys::SentRekeys;
-use super::signing_key::{Announcement, SigningKey};
+use super::signing_key::{SigningKey, SigningKeyAnnouncement};
 use super::traffic_key::{Associations, TrafficKey};
 use crate::log_time::LogTime;
-use crate::outcome::{Outcome, Refused};
+use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{RekeyReason, SetSigningKey};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub struct Group {
     pub next_signing_key: Option<SigningKey>,
     /// Progress of announcing the next signing key to members. `None` until a rekey has carried
     /// that key.
-    pub announcement: Option<Announcement>,
+    pub announcement: Option<SigningKeyAnnouncement>,
     /// The Rekey SA; `None` until the group has keys.
     pub rekey_sa: Option<RekeySa>,
     /// Security associations with their traffic keys.
@@ -42,7 +42,7 @@ pub struct Group {
     pub tree: GroupTree,
     pub members: Membership,
     /// The Sender-ID allocator for the current epoch.
-    pub sender_ids: SenderIds,
+    pub sender_ids: SenderIdAllocator,
     pub sent: SentRekeys,
     /// Whether a member was evicted and the new traffic keys have not been sent yet.
     pub eviction_pending: bool,
@@ -58,10 +58,10 @@ pub struct Group {
 }
 
 /// Values from outside the group that are needed to apply a command to it.
-pub(super) struct Moment {
+pub(super) struct ApplyContext {
     pub(super) time: LogTime,
     /// The command's timestamp, according to its proposer's clock.
-    pub(super) proposed: LogTime,
+    pub(super) proposed_at: LogTime,
     pub(super) unix_ms: u64,
     pub(super) next_registration_id: u64,
 }
@@ -80,7 +80,7 @@ impl Group {
             associations: Associations::default(),
             tree: GroupTree::default(),
             members: Membership::default(),
-            sender_ids: SenderIds::default(),
+            sender_ids: SenderIdAllocator::default(),
             sent: SentRekeys::default(),
             eviction_pending: false,
             epoch_wanted: false,
@@ -99,8 +99,8 @@ impl Group {
     /// Returns the next signing key's public key, to announce to members before it is used. Returns
     /// `None` if the algorithm changes, because that requires a new epoch instead.
     pub fn announced_signing_key(&self) -> Option<&[u8]> {
-        let (own, next) = (self.signing_key.as_ref()?, self.next_signing_key.as_ref()?);
-        (own.algorithm == next.algorithm).then_some(next.public_key.as_slice())
+        let (current, next) = (self.signing_key.as_ref()?, self.next_signing_key.as_ref()?);
+        (current.algorithm == next.algorithm).then_some(next.public_key.as_slice())
     }
 
     /// Returns whether an administrator's change can start now: the group has keys, and no eviction
@@ -138,8 +138,8 @@ impl Group {
     /// Sets the signing key directly if the group has no keys yet. Otherwise stores it as the next
     /// signing key, for a rekey to announce.
     pub(super) fn set_signing_key(&mut self, change: &SetSigningKey) -> Outcome {
-        if let Some(own) = &self.signing_key {
-            if own.label == change.label && own.public_key == change.public_key {
+        if let Some(current) = &self.signing_key {
+            if current.label == change.label && current.public_key == change.public_key {
                 // The requested key is already active, so cancel any pending rotation to another
                 // key.
                 if self.next_signing_key.take().is_some() {
@@ -148,13 +148,16 @@ impl Group {
                 }
                 return Outcome::Done;
             }
-            if !change.overwrite && own.label == change.label && own.algorithm == change.algorithm {
-                return Outcome::Refused(Refused::SigningKeyConflict);
+            if !change.overwrite
+                && current.label == change.label
+                && current.algorithm == change.algorithm
+            {
+                return Outcome::Refused(CommandError::SigningKeyConflict);
             }
         }
-        let on_its_way =
+        let is_same_key =
             |next: &SigningKey| next.label == change.label && next.public_key == change.public_key;
-        if self.next_signing_key.as_ref().is_some_and(on_its_way) {
+        if self.next_signing_key.as_ref().is_some_and(is_same_key) {
             return Outcome::Done;
         }
         let key = SigningKey {
@@ -176,7 +179,7 @@ impl Group {
     /// Removes expired traffic keys and returns the next expiry time.
     pub(super) fn prune(&mut self, time: LogTime) -> LogTime {
         self.associations.prune(time);
-        let ends = self.associations.keys().map(TrafficKey::gone);
-        ends.min().unwrap_or(LogTime::NEVER)
+        let expiries = self.associations.keys().map(TrafficKey::expires_at);
+        expiries.min().unwrap_or(LogTime::NEVER)
     }
 }

@@ -10,7 +10,7 @@ use crate::outcome::Outcome;
 use crate::state::command::CommandKey;
 
 /// How long outcomes are cached. Longer than any key server retries a proposal.
-pub const REMEMBERED_MS: u64 = 600_000;
+pub const OUTCOME_RETENTION_MS: u64 = 600_000;
 
 /// Outcomes of recent commands.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -25,15 +25,15 @@ impl RecentOutcomes {
         self.outcomes.get(key)
     }
 
-    pub(super) fn remember(&mut self, time: LogTime, key: CommandKey, outcome: Outcome) {
+    pub(super) fn insert(&mut self, time: LogTime, key: CommandKey, outcome: Outcome) {
         if self.outcomes.insert(key, outcome).is_none() {
             self.order.push_back((time, key));
         }
     }
 
     pub(super) fn prune(&mut self, time: LogTime) {
-        let old = |(at, _): &mut (LogTime, _)| time.millis_since(*at) > REMEMBERED_MS;
-        while let Some((_, key)) = self.order.pop_front_if(old) {
+        let is_expired = |(at, _): &mut (LogTime, _)| time.millis_since(*at) > OUTCOME_RETENTION_MS;
+        while let Some((_, key)) = self.order.pop_front_if(is_expired) {
             self.outcomes.remove(&key);
         }
     }

@@ -5,14 +5,14 @@
 
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{
-    DEPTH, KEY_LENGTH, KeyTree, KeyTreeError, LEAVES, Position, TreeChange, TreeNode,
+    DEPTH, KEY_LENGTH, KeyTree, KeyTreeError, MAX_LEAVES, TreeChange, TreeNode, TreePosition,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::secret::SecretBytes;
 
 /// Maximum number of random bytes that a registration needs: one key per tree level.
-pub const JOIN_ENTROPY_OCTETS: usize = DEPTH as usize * KEY_LENGTH;
+pub const JOIN_ENTROPY_LEN: usize = DEPTH as usize * KEY_LENGTH;
 
 /// The serialisable form of a key tree node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -24,8 +24,8 @@ struct StoredNode {
 }
 
 impl StoredNode {
-    fn of(node: &TreeNode) -> Self {
-        let Position { level, index } = node.position;
+    fn from_node(node: &TreeNode) -> Self {
+        let TreePosition { level, index } = node.position;
         Self {
             level,
             index,
@@ -36,7 +36,7 @@ impl StoredNode {
 
     fn to_node(&self) -> TreeNode {
         TreeNode {
-            position: Position {
+            position: TreePosition {
                 level: self.level,
                 index: self.index,
             },
@@ -67,12 +67,12 @@ impl TreeUpdate {
     /// Converts the update to the `gikev2` type.
     pub(crate) fn to_change(&self) -> TreeChange {
         TreeChange {
-            planned_from: self.planned_from,
+            expected_next_key_id: self.planned_from,
             next_key_id: self.next_key_id,
             removed: self
                 .removed
                 .iter()
-                .map(|&(level, index)| Position { level, index })
+                .map(|&(level, index)| TreePosition { level, index })
                 .collect(),
             created: self.created.iter().map(StoredNode::to_node).collect(),
         }
@@ -82,14 +82,14 @@ impl TreeUpdate {
 impl From<&TreeChange> for TreeUpdate {
     fn from(change: &TreeChange) -> Self {
         Self {
-            planned_from: change.planned_from,
+            planned_from: change.expected_next_key_id,
             next_key_id: change.next_key_id,
             removed: change
                 .removed
                 .iter()
                 .map(|position| (position.level, position.index))
                 .collect(),
-            created: change.created.iter().map(StoredNode::of).collect(),
+            created: change.created.iter().map(StoredNode::from_node).collect(),
         }
     }
 }
@@ -99,7 +99,7 @@ pub struct GroupTree {
     tree: KeyTree,
     /// All leaves below this index are in use. This only speeds up the search for the lowest free
     /// leaf and does not affect its result.
-    used_below: u32,
+    free_leaf_hint: u32,
 }
 
 impl GroupTree {
@@ -121,11 +121,11 @@ impl GroupTree {
     /// Assigns a free leaf to a member, with keys taken from `entropy`. Returns the leaf, or `None`
     /// if the tree is full.
     pub(crate) fn join(&mut self, entropy: &SecretBytes) -> Option<u32> {
-        let leaf = (self.used_below..LEAVES).find(|leaf| !self.tree.contains(*leaf))?;
-        self.used_below = leaf;
+        let leaf = (self.free_leaf_hint..MAX_LEAVES).find(|leaf| !self.tree.contains(*leaf))?;
+        self.free_leaf_hint = leaf;
         let change = self
             .tree
-            .plan_join(leaf, &mut Supplied::new(entropy)?)
+            .plan_join(leaf, &mut CommandEntropy::new(entropy)?)
             .ok()?;
         self.tree.apply(&change).ok()?;
         Some(leaf)
@@ -134,15 +134,15 @@ impl GroupTree {
     /// Gives the member on `leaf` a new leaf key taken from `entropy`. The inner keys on its path
     /// are kept, because the member already knows them.
     pub(crate) fn rejoin(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
-        let position = Position::leaf(leaf);
+        let position = TreePosition::leaf(leaf);
         if !self.tree.contains(leaf) {
             return None;
         }
         let key_id = self.tree.next_key_id();
         let mut key = vec![0; KEY_LENGTH];
-        Supplied::new(entropy)?.fill(&mut key);
+        CommandEntropy::new(entropy)?.fill(&mut key);
         let change = TreeChange {
-            planned_from: key_id,
+            expected_next_key_id: key_id,
             next_key_id: key_id.checked_add(1)?,
             removed: vec![position],
             created: vec![TreeNode {
@@ -157,7 +157,7 @@ impl GroupTree {
     /// Applies a planned update to the tree.
     pub(crate) fn apply(&mut self, update: &TreeUpdate) -> Result<(), KeyTreeError> {
         self.tree.apply(&update.to_change())?;
-        self.used_below = update.removed_leaves().fold(self.used_below, u32::min);
+        self.free_leaf_hint = update.removed_leaves().fold(self.free_leaf_hint, u32::min);
         Ok(())
     }
 }
@@ -166,7 +166,7 @@ impl Clone for GroupTree {
     fn clone(&self) -> Self {
         Self {
             tree: self.duplicate().expect("an exported tree can be imported"),
-            used_below: self.used_below,
+            free_leaf_hint: self.free_leaf_hint,
         }
     }
 }
@@ -210,7 +210,7 @@ impl<'de> Deserialize<'de> for GroupTree {
         KeyTree::import(nodes.iter().map(StoredNode::to_node), next_key_id)
             .map(|tree| Self {
                 tree,
-                used_below: 0,
+                free_leaf_hint: 0,
             })
             .map_err(serde::de::Error::custom)
     }
@@ -218,15 +218,15 @@ impl<'de> Deserialize<'de> for GroupTree {
 
 /// An entropy source that reads the random bytes carried in a command. It holds enough bytes for
 /// any registration.
-struct Supplied<'a>(&'a [u8]);
+struct CommandEntropy<'a>(&'a [u8]);
 
-impl<'a> Supplied<'a> {
-    fn new(octets: &'a SecretBytes) -> Option<Self> {
-        (octets.as_bytes().len() == JOIN_ENTROPY_OCTETS).then_some(Self(octets.as_bytes()))
+impl<'a> CommandEntropy<'a> {
+    fn new(bytes: &'a SecretBytes) -> Option<Self> {
+        (bytes.as_bytes().len() == JOIN_ENTROPY_LEN).then_some(Self(bytes.as_bytes()))
     }
 }
 
-impl Entropy for Supplied<'_> {
+impl Entropy for CommandEntropy<'_> {
     fn fill(&mut self, out: &mut [u8]) {
         let (taken, rest) = self.0.split_at(out.len());
         out.copy_from_slice(taken);

@@ -44,20 +44,22 @@ pub struct Member {
 impl Member {
     /// Returns the expiry time of the member's certificate in UNIX milliseconds. Returns `None` if
     /// the member has no certificate or was registered by an earlier key server release.
-    pub fn until_ms(&self) -> Option<u64> {
-        self.other_names.iter().find_map(MemberIdentity::until_ms)
+    pub fn certificate_expiry_ms(&self) -> Option<u64> {
+        self.other_names
+            .iter()
+            .find_map(MemberIdentity::certificate_expiry_ms)
     }
 
     /// Returns whether the member registered over GDOI (RFC 6407) and therefore receives
     /// GROUPKEY-PUSH rekeys.
-    pub fn speaks_gdoi(&self) -> bool {
-        self.other_names.iter().any(MemberIdentity::is_gdoi)
+    pub fn uses_gdoi(&self) -> bool {
+        self.other_names.iter().any(MemberIdentity::is_gdoi_marker)
     }
 
     /// Returns whether the member may know the GDOI KEK. The key tree cannot revoke access to that
     /// KEK.
     pub fn may_know_gdoi_kek(&self) -> bool {
-        self.speaks_gdoi() || (self.other_names).contains(&MemberIdentity::able_to_speak_gdoi())
+        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::gdoi_capable_marker())
     }
 }
 
@@ -72,12 +74,12 @@ pub struct Membership {
     /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,
     /// Aggregates over `members`, so that a rekey does not have to scan all members.
-    tally: Tally,
+    tally: MemberStats,
 }
 
 /// Aggregate data about a group's members, used when rekeying.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Tally {
+struct MemberStats {
     by_epoch: BTreeMap<u64, u32>,
     /// Number of members that do not support IKE fragmentation.
     without_fragmentation: u32,
@@ -85,8 +87,8 @@ struct Tally {
     missing: BTreeSet<u64>,
 }
 
-impl Tally {
-    fn enter(&mut self, member: &Member) {
+impl MemberStats {
+    fn add_member(&mut self, member: &Member) {
         let count = self.by_epoch.entry(member.epoch).or_default();
         *count = count.saturating_add(1);
         if !member.fragmentation {
@@ -97,7 +99,7 @@ impl Tally {
         }
     }
 
-    fn leave(&mut self, member: &Member) {
+    fn remove_member(&mut self, member: &Member) {
         if let Some(count) = self.by_epoch.get_mut(&member.epoch) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -118,17 +120,17 @@ impl Membership {
     }
 
     /// Returns the number of members that registered in `epoch`.
-    pub fn of_epoch(&self, epoch: u64) -> u32 {
+    pub fn count_in_epoch(&self, epoch: u64) -> u32 {
         self.tally.by_epoch.get(&epoch).copied().unwrap_or(0)
     }
 
     /// Returns whether all members support IKE fragmentation.
-    pub fn all_take_fragments(&self) -> bool {
+    pub fn all_support_fragmentation(&self) -> bool {
         self.tally.without_fragmentation == 0
     }
 
     /// Returns the members that failed to acknowledge at least their latest rekey.
-    pub fn missing(&self) -> impl Iterator<Item = &Member> {
+    pub fn unresponsive(&self) -> impl Iterator<Item = &Member> {
         self.tally.missing.iter().filter_map(|id| self.get(*id))
     }
 
@@ -150,7 +152,7 @@ impl Membership {
 
     /// Returns the members that registered under another name with a certificate that also contains
     /// `identity`.
-    pub fn also_called<'a>(
+    pub fn by_alternative_name<'a>(
         &'a self,
         identity: &'a MemberIdentity,
     ) -> impl Iterator<Item = &'a Member> {
@@ -160,14 +162,14 @@ impl Membership {
 
     /// Finds a member by a name from an admin request: an identity, with or without its kind
     /// prefix, or a hexadecimal registration ID.
-    pub fn named(&self, name: &str) -> Option<&Member> {
+    pub fn find_by_name(&self, name: &str) -> Option<&Member> {
         self.iter().find(|member| {
-            member.identity.is_named(name) || format!("{:016x}", member.registration_id) == name
+            member.identity.matches_name(name) || format!("{:016x}", member.registration_id) == name
         })
     }
 
     /// Returns the key tree leaves of departed members that have not been freed yet.
-    pub fn departed(&self) -> &BTreeSet<u32> {
+    pub fn departed_leaves(&self) -> &BTreeSet<u32> {
         &self.departed
     }
 
@@ -178,22 +180,22 @@ impl Membership {
     pub(super) fn insert(&mut self, member: Member) {
         self.by_identity
             .insert(member.identity.clone(), member.registration_id);
-        self.tally.enter(&member);
+        self.tally.add_member(&member);
         self.members.insert(member.registration_id, member);
     }
 
     /// Removes a member and marks its key tree leaf as departed until the leaf's keys are replaced.
-    pub(super) fn depart(&mut self, registration_id: u64) -> Option<Member> {
-        let member = self.take(registration_id)?;
+    pub(super) fn mark_departed(&mut self, registration_id: u64) -> Option<Member> {
+        let member = self.remove(registration_id)?;
         self.departed.insert(member.leaf);
         Some(member)
     }
 
     /// Removes a member without marking its key tree leaf as departed, for example because a new
     /// registration takes over the leaf.
-    pub(super) fn take(&mut self, registration_id: u64) -> Option<Member> {
+    pub(super) fn remove(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.members.remove(&registration_id)?;
-        self.tally.leave(&member);
+        self.tally.remove_member(&member);
         if self.by_identity.get(&member.identity) == Some(&registration_id) {
             self.by_identity.remove(&member.identity);
         }
@@ -202,39 +204,44 @@ impl Membership {
 
     /// Removes a member and bars its identity from registering again.
     pub(super) fn evict(&mut self, registration_id: u64) {
-        if let Some(member) = self.take(registration_id) {
+        if let Some(member) = self.remove(registration_id) {
             self.evicted.insert(member.identity);
         }
     }
 
-    pub(super) fn admit(&mut self, identity: &MemberIdentity) {
+    pub(super) fn readmit(&mut self, identity: &MemberIdentity) {
         self.evicted.remove(identity);
     }
 
     /// Removes `leaves` from the departed set after the keys on their paths were replaced.
-    pub(super) fn freed(&mut self, leaves: impl Iterator<Item = u32>) {
+    pub(super) fn free_leaves(&mut self, leaves: impl Iterator<Item = u32>) {
         for leaf in leaves {
             self.departed.remove(&leaf);
         }
     }
 
     /// Clears the departed leaves, for use when the key tree is replaced.
-    pub(super) fn forget_departed(&mut self) {
+    pub(super) fn clear_departed(&mut self) {
         self.departed.clear();
     }
 
     /// Updates the missed-rekey counters after a delivery. `is_recipient` selects the members that
     /// were sent the rekey, and `unacknowledged` lists the members that did not acknowledge it.
-    pub(super) fn acknowledged(&mut self, silent: &[u64], told: impl Fn(&Member) -> bool) {
-        let silent: BTreeSet<u64> = silent.iter().copied().collect();
-        let answered = self.tally.missing.difference(&silent);
-        let concerned: Vec<u64> = answered.chain(&silent).copied().collect();
-        for registration_id in concerned {
+    pub(super) fn update_missed_rekeys(
+        &mut self,
+        unacknowledged: &[u64],
+        is_recipient: impl Fn(&Member) -> bool,
+    ) {
+        let unacknowledged: BTreeSet<u64> = unacknowledged.iter().copied().collect();
+        let recovered = self.tally.missing.difference(&unacknowledged);
+        let affected: Vec<u64> = recovered.chain(&unacknowledged).copied().collect();
+        for registration_id in affected {
             let member = self.members.get_mut(&registration_id);
-            let Some(member) = member.filter(|member| member.acknowledges && told(member)) else {
+            let Some(member) = member.filter(|member| member.acknowledges && is_recipient(member))
+            else {
                 continue;
             };
-            if silent.contains(&registration_id) {
+            if unacknowledged.contains(&registration_id) {
                 member.missed_rekeys = member.missed_rekeys.saturating_add(1);
                 self.tally.missing.insert(registration_id);
             } else {

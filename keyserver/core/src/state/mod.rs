@@ -21,20 +21,20 @@ use std::collections::BTreeMap;
 use crds::policy::{GdoiPolicy, GroupPolicy};
 use serde::{Deserialize, Serialize};
 
-use self::group::{Group, Moment};
+use self::group::{ApplyContext, Group};
 use self::idempotency::RecentOutcomes;
 use self::spi::SpiAllocator;
 use crate::error::CodecError;
 use crate::log_time::LogTime;
-use crate::outcome::{Outcome, Refused};
+use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{Action, Command, CommandKey, Rekey};
 
 /// Format version, stored in the first byte of a snapshot.
-const FORMAT: u8 = 6;
+const FORMAT_VERSION: u8 = 6;
 
 /// Maximum amount by which one command advances replicated time: 30 days, in milliseconds. After a
 /// longer outage, replicated time lags behind but never runs ahead.
-const MAXIMUM_STEP_MS: u64 = 30 * 86_400_000;
+const MAX_TIME_STEP_MS: u64 = 30 * 86_400_000;
 
 /// The replicated state of a key server cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -46,15 +46,15 @@ pub struct State {
     time: LogTime,
     unix_ms: u64,
     #[serde(skip)]
-    first_end: FirstEnd,
+    first_end: NextExpiryCache,
 }
 
 /// Cached earliest expiry time of any traffic key, or `None` if not computed yet. The value is
 /// derived from the groups, so state comparisons ignore it.
 #[derive(Clone, Copy, Debug, Default)]
-struct FirstEnd(Option<LogTime>);
+struct NextExpiryCache(Option<LogTime>);
 
-impl PartialEq for FirstEnd {
+impl PartialEq for NextExpiryCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
@@ -77,7 +77,7 @@ impl State {
     }
 
     /// Returns the ID and state of the group called `name`.
-    pub fn group_named(&self, name: &str) -> Option<(u32, &Group)> {
+    pub fn group_by_name(&self, name: &str) -> Option<(u32, &Group)> {
         self.groups
             .iter()
             .find(|(_, group)| group.policy.name == name)
@@ -100,7 +100,7 @@ impl State {
     }
 
     /// Returns the cached outcome of a recently applied command.
-    pub fn outcome_of(&self, key: &CommandKey) -> Option<&Outcome> {
+    pub fn cached_outcome(&self, key: &CommandKey) -> Option<&Outcome> {
         self.recent.get(key)
     }
 
@@ -111,16 +111,21 @@ impl State {
             Some((*group_id, gdoi))
         });
         let gdoi: BTreeMap<u32, GdoiPolicy> = policies.collect();
-        crate::snapshot::encode_with(FORMAT, self, Some(&gdoi).filter(|gdoi| !gdoi.is_empty()))
+        crate::snapshot::encode_with_extension(
+            FORMAT_VERSION,
+            self,
+            Some(&gdoi).filter(|gdoi| !gdoi.is_empty()),
+        )
     }
 
     /// Decodes a snapshot. Fails with [`CodecError`] if the format version differs or the data is
     /// corrupt.
-    pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
-        let (mut state, rest) = crate::snapshot::decode_first::<Self>(FORMAT, octets)?;
-        let gdoi: BTreeMap<u32, GdoiPolicy> = crate::snapshot::addition(rest)?.unwrap_or_default();
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let (mut state, rest) = crate::snapshot::decode_prefix::<Self>(FORMAT_VERSION, bytes)?;
+        let gdoi: BTreeMap<u32, GdoiPolicy> =
+            crate::snapshot::decode_extension(rest)?.unwrap_or_default();
         if gdoi.is_empty() {
-            crate::snapshot::end(rest)?;
+            crate::snapshot::ensure_consumed(rest)?;
         }
         for (group_id, policy) in gdoi {
             if let Some(group) = state.groups.get_mut(&group_id) {
@@ -141,19 +146,18 @@ impl State {
             let limit = if self.time == LogTime::ZERO {
                 u64::MAX
             } else {
-                MAXIMUM_STEP_MS
+                MAX_TIME_STEP_MS
             };
             self.time = self
                 .time
                 .plus_millis(command.time.millis_since(self.time).min(limit));
             self.unix_ms = command.unix_ms;
         }
-        let outcome = self.act(&command.action, command.time);
+        let outcome = self.apply_action(&command.action, command.time);
         self.prune(command.action.group_id());
         self.recent.prune(self.time);
         if !matches!(command.action, Action::Tick) {
-            self.recent
-                .remember(self.time, command.key, outcome.clone());
+            self.recent.insert(self.time, command.key, outcome.clone());
         }
         outcome
     }
@@ -162,21 +166,21 @@ impl State {
     /// earliest expiry has passed.
     fn prune(&mut self, changed: Option<u32>) {
         let time = self.time;
-        let known = self.first_end.0.filter(|end| *end > time);
-        let end = if let Some(end) = known {
+        let cached = self.first_end.0.filter(|expiry| *expiry > time);
+        let expiry = if let Some(expiry) = cached {
             let group = changed.and_then(|id| self.groups.get_mut(&id));
-            group.map_or(end, |group| group.prune(time).min(end))
+            group.map_or(expiry, |group| group.prune(time).min(expiry))
         } else {
-            let ends = self.groups.values_mut().map(|group| group.prune(time));
-            ends.min().unwrap_or(LogTime::NEVER)
+            let expiries = self.groups.values_mut().map(|group| group.prune(time));
+            expiries.min().unwrap_or(LogTime::NEVER)
         };
-        self.first_end = FirstEnd(Some(end));
+        self.first_end = NextExpiryCache(Some(expiry));
     }
 
-    fn act(&mut self, action: &Action, proposed: LogTime) -> Outcome {
-        let moment = Moment {
+    fn apply_action(&mut self, action: &Action, proposed_at: LogTime) -> Outcome {
+        let context = ApplyContext {
             time: self.time,
-            proposed,
+            proposed_at,
             unix_ms: self.unix_ms,
             next_registration_id: self.registrations.saturating_add(1),
         };
@@ -184,13 +188,13 @@ impl State {
         match (action, group) {
             (Action::Tick, _) => {}
             (Action::PutGroup(policy), _) => return self.put_group(policy),
-            (_, None) => return Outcome::Refused(Refused::GroupNotFound),
+            (_, None) => return Outcome::Refused(CommandError::GroupNotFound),
             (Action::DeleteGroup { group_id }, _) => drop(self.groups.remove(group_id)),
             (Action::SetSigningKey(change), Some(group)) => return group.set_signing_key(change),
             (Action::Register(request), Some(group)) => {
-                let outcome = group.register(request, &moment);
+                let outcome = group.register(request, &context);
                 if matches!(outcome, Outcome::Registered { .. }) {
-                    self.registrations = moment.next_registration_id;
+                    self.registrations = context.next_registration_id;
                 }
                 return outcome;
             }
@@ -200,26 +204,26 @@ impl State {
                 },
                 Some(group),
             ) => group.remove_members(registration_ids),
-            (Action::Admit { identity, .. }, Some(group)) => group.members.admit(identity),
-            (Action::Rekey(rekey), _) => return self.rekey(rekey, &moment),
+            (Action::Admit { identity, .. }, Some(group)) => group.members.readmit(identity),
+            (Action::Rekey(rekey), _) => return self.rekey(rekey, &context),
             (Action::Delivered { number, silent, .. }, Some(group)) => {
-                group.delivered(*number, silent)
+                group.mark_delivered(*number, silent)
             }
             (Action::SetSenderIdsAside { count, .. }, Some(group)) => {
-                return group.set_sender_ids_aside(*count);
+                return group.reserve_sender_ids(*count);
             }
         }
         Outcome::Done
     }
 
     fn put_group(&mut self, policy: &GroupPolicy) -> Outcome {
-        let named = self.group_named(&policy.name).map(|(id, _)| id);
+        let named = self.group_by_name(&policy.name).map(|(id, _)| id);
         if named.is_some_and(|id| id != policy.group_id) {
-            return Outcome::Refused(Refused::GroupIdImmutable);
+            return Outcome::Refused(CommandError::GroupIdImmutable);
         }
         match self.groups.get_mut(&policy.group_id) {
             Some(group) if group.policy.name != policy.name => {
-                Outcome::Refused(Refused::GroupIdTaken)
+                Outcome::Refused(CommandError::GroupIdTaken)
             }
             Some(group) => group.put_policy(policy),
             None => {
@@ -230,9 +234,9 @@ impl State {
         }
     }
 
-    fn rekey(&mut self, rekey: &Rekey, moment: &Moment) -> Outcome {
+    fn rekey(&mut self, rekey: &Rekey, context: &ApplyContext) -> Outcome {
         let Some(group) = self.groups.get(&rekey.group_id) else {
-            return Outcome::Refused(Refused::GroupNotFound);
+            return Outcome::Refused(CommandError::GroupNotFound);
         };
         if let Err(outcome) = group.check_rekey(rekey) {
             return outcome;
@@ -245,16 +249,16 @@ impl State {
             let mut present = self.groups.values().filter_map(|it| it.rekey_sa.as_ref());
             let taken = present.any(|sa| sa.spi == new.spi);
             if taken || !new.spi.is_valid() {
-                return Outcome::Refused(Refused::SpiTaken);
+                return Outcome::Refused(CommandError::SpiTaken);
             }
         }
         let spis = rekey.traffic_keys.iter().map(|key| key.spi);
         if !self.spis.allocate(spis) {
-            return Outcome::Refused(Refused::SpiTaken);
+            return Outcome::Refused(CommandError::SpiTaken);
         }
         match self.groups.get_mut(&rekey.group_id) {
-            Some(group) => group.rekey(rekey, moment),
-            None => Outcome::Refused(Refused::GroupNotFound),
+            Some(group) => group.apply_rekey(rekey, context),
+            None => Outcome::Refused(CommandError::GroupNotFound),
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::secret::SecretBytes;
 
 /// Message ID at which a Rekey SA is replaced regardless of its age, so that Message IDs never
 /// wrap.
-pub const LAST_MESSAGE_ID: u32 = 1 << 31;
+pub const MESSAGE_ID_LIMIT: u32 = 1 << 31;
 
 /// The Rekey SA of a group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use crate::log_time::LogTime;
 use crate::state::command::{RekeyDatagrams, RekeyReason};
 
 /// Maximum number of rekeys retained for delivery. Older rekeys are abandoned.
-const KEPT_REKEYS: usize = 4;
+const MAX_RETAINED_REKEYS: usize = 4;
 
 /// A committed rekey with its final datagrams.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,10 +54,14 @@ impl SentRekey {
     }
 
     /// Returns whether `member` is a recipient of this rekey.
-    pub fn addresses(&self, member: &Member) -> bool {
+    pub fn has_recipient(&self, member: &Member) -> bool {
         member.epoch == self.epoch
             && member.registration_id < self.before_registration
-            && self.message.of(member.speaks_gdoi()).next().is_some()
+            && self
+                .message
+                .for_protocol(member.uses_gdoi())
+                .next()
+                .is_some()
     }
 }
 
@@ -90,25 +94,29 @@ impl SentRekeys {
     pub(super) fn push(&mut self, rekey: SentRekey) {
         self.numbered = rekey.number;
         self.rekeys.push(rekey);
-        self.forget_delivered();
-        let excess = self.rekeys.len().saturating_sub(KEPT_REKEYS);
+        self.prune_delivered();
+        let excess = self.rekeys.len().saturating_sub(MAX_RETAINED_REKEYS);
         self.rekeys.drain(..excess);
     }
 
     /// Marks a rekey as delivered and returns it. Returns `None` if the rekey is unknown or was
     /// already delivered.
-    pub(super) fn finish(&mut self, number: u64, silent: usize) -> Option<&SentRekey> {
+    pub(super) fn mark_delivered(
+        &mut self,
+        number: u64,
+        unacknowledged: usize,
+    ) -> Option<&SentRekey> {
         let rekey = self
             .rekeys
             .iter_mut()
             .find(|rekey| rekey.number == number && !rekey.delivered)?;
         rekey.delivered = true;
-        rekey.silent = u32::try_from(silent).unwrap_or(u32::MAX);
+        rekey.silent = u32::try_from(unacknowledged).unwrap_or(u32::MAX);
         Some(rekey)
     }
 
     /// Drops delivered rekeys, except for the latest rekey, which the group status reports.
-    pub(super) fn forget_delivered(&mut self) {
+    pub(super) fn prune_delivered(&mut self) {
         let last = self.numbered;
         self.rekeys
             .retain(|rekey| !rekey.delivered || rekey.number == last);

@@ -26,7 +26,7 @@ pub struct SigningKey {
 /// Tracks which members have received the next signing key. The current key keeps signing until all
 /// members have the next key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Announcement {
+pub struct SigningKeyAnnouncement {
     /// Number of the first rekey that carried the next signing key. All later rekeys and
     /// registration responses carry the key too.
     pub first_rekey: u64,
@@ -37,7 +37,7 @@ pub struct Announcement {
     pub unaware: BTreeSet<u64>,
 }
 
-impl Announcement {
+impl SigningKeyAnnouncement {
     /// Returns whether all remaining members are known to have the next signing key.
     pub fn is_known_to_all(&self, members: &Membership) -> bool {
         self.unaware.iter().all(|id| members.get(*id).is_none())
@@ -45,14 +45,19 @@ impl Announcement {
 
     /// Records that all recipients of `rekey`, except the members in `unacknowledged`, now have the
     /// next signing key.
-    pub(super) fn delivered(&mut self, rekey: &SentRekey, silent: &[u64], members: &Membership) {
+    pub(super) fn record_delivery(
+        &mut self,
+        rekey: &SentRekey,
+        unacknowledged: &[u64],
+        members: &Membership,
+    ) {
         if rekey.number < self.first_rekey {
             return;
         }
-        let silent: BTreeSet<u64> = silent.iter().copied().collect();
+        let unacknowledged: BTreeSet<u64> = unacknowledged.iter().copied().collect();
         self.unaware.retain(|id| {
             let member = members.get(*id);
-            member.is_some_and(|member| silent.contains(id) || !rekey.addresses(member))
+            member.is_some_and(|member| unacknowledged.contains(id) || !rekey.has_recipient(member))
         });
     }
 }

@@ -36,16 +36,16 @@ impl RekeySaSpi {
     /// Generates a random SPI. Both halves are non-zero, so that a rekey is never mistaken for an
     /// initial IKE_SA_INIT request.
     pub fn random(entropy: &mut dyn gikev2::Entropy) -> Self {
-        let mut octets = [0; 16];
-        entropy.fill(&mut octets);
-        octets[0] |= 0x80;
-        octets[8] |= 0x80;
-        Self(octets)
+        let mut bytes = [0; 16];
+        entropy.fill(&mut bytes);
+        bytes[0] |= 0x80;
+        bytes[8] |= 0x80;
+        Self(bytes)
     }
 
     /// Returns whether both halves of the SPI are non-zero.
     pub fn is_valid(self) -> bool {
-        self.0[..8].iter().any(|octet| *octet != 0) && self.0[8..].iter().any(|octet| *octet != 0)
+        self.0[..8].iter().any(|byte| *byte != 0) && self.0[8..].iter().any(|byte| *byte != 0)
     }
 }
 
@@ -88,7 +88,7 @@ impl SpiAllocator {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {
             let spi = permute(u32::try_from(counter).ok()?, &seed);
-            (spi >= Spi::LOWEST.0).then_some((DataSpi(spi), counter + 1))
+            (spi >= Spi::MIN_UNRESERVED.0).then_some((DataSpi(spi), counter + 1))
         })
     }
 

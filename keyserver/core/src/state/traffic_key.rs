@@ -31,7 +31,7 @@ pub struct TrafficKey {
 impl TrafficKey {
     /// Returns when receivers remove the key: at its expiry or its early deletion, whichever comes
     /// first.
-    pub fn gone(&self) -> LogTime {
+    pub fn expires_at(&self) -> LogTime {
         self.retired
             .map_or(self.ends, |retired| retired.min(self.ends))
     }
@@ -39,12 +39,12 @@ impl TrafficKey {
 
 /// The keys of one security association for one address family, in order of activation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Chain {
+pub struct KeyChain {
     keys: Vec<TrafficKey>,
     numbered: u64,
 }
 
-impl Chain {
+impl KeyChain {
     /// Returns all keys that have not been pruned.
     pub fn keys(&self) -> &[TrafficKey] {
         &self.keys
@@ -55,7 +55,7 @@ impl Chain {
         self.keys
             .iter()
             .rev()
-            .find(|key| key.activates <= time && key.gone() > time)
+            .find(|key| key.activates <= time && key.expires_at() > time)
     }
 
     /// Returns the keys that activate after `time` and are not retired.
@@ -72,7 +72,7 @@ impl Chain {
 
     /// Returns whether the key that will be current `delay_ms` after `time` is close to its volume
     /// limit and must be replaced early.
-    pub fn is_used_up(&self, time: LogTime, delay_ms: u64) -> bool {
+    pub fn is_volume_exhausted(&self, time: LogTime, delay_ms: u64) -> bool {
         self.current(time.plus_millis(delay_ms))
             .is_some_and(|key| key.used)
     }
@@ -101,25 +101,25 @@ pub struct Association {
     /// Whether the SA was removed from the policy and remains only until its keys expire.
     pub removed: bool,
     /// Key chains, keyed by IP version (4 or 6).
-    pub chains: BTreeMap<u8, Chain>,
+    pub chains: BTreeMap<u8, KeyChain>,
 }
 
 impl Association {
     /// Returns whether this SA can keep its keys under `policy`, because at most the order and the
     /// lifetimes differ.
-    pub fn continues(&self, policy: &SecurityAssociationPolicy) -> bool {
-        let own = &self.policy;
+    pub fn is_compatible_with(&self, policy: &SecurityAssociationPolicy) -> bool {
+        let current = &self.policy;
         !self.removed
-            && own.name == policy.name
-            && own.encryption == policy.encryption
-            && own.anti_replay == policy.anti_replay
-            && own.encapsulation == policy.encapsulation
-            && own.rules == policy.rules
+            && current.name == policy.name
+            && current.encryption == policy.encryption
+            && current.anti_replay == policy.anti_replay
+            && current.encapsulation == policy.encapsulation
+            && current.rules == policy.rules
     }
 }
 
 /// Returns the Permit rules for IP version `family`.
-pub(crate) fn permits(
+pub(crate) fn permit_rules(
     policy: &SecurityAssociationPolicy,
     family: u8,
 ) -> impl Iterator<Item = &Rule> {
@@ -130,17 +130,17 @@ pub(crate) fn permits(
 }
 
 /// Returns the IP versions for which a security association encrypts traffic.
-fn families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
-    let encrypts = |family: &u8| permits(policy, *family).next().is_some();
+fn encrypted_families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
+    let encrypts = |family: &u8| permit_rules(policy, *family).next().is_some();
     [4, 6].into_iter().filter(encrypts)
 }
 
 /// An active SA and one address family that it encrypts. Each such pair needs a key chain.
-pub(crate) struct Slot<'a> {
+pub(crate) struct KeyChainSlot<'a> {
     pub(crate) association: &'a Association,
     pub(crate) family: u8,
     /// The key chain, or `None` if no key has been created yet.
-    pub(crate) chain: Option<&'a Chain>,
+    pub(crate) chain: Option<&'a KeyChain>,
 }
 
 /// The security associations of a group with their keys.
@@ -156,23 +156,23 @@ impl Associations {
     }
 
     /// Returns the security associations of the active policy.
-    pub fn in_force(&self) -> impl Iterator<Item = &Association> {
+    pub fn active(&self) -> impl Iterator<Item = &Association> {
         self.iter().filter(|association| !association.removed)
     }
 
     /// Finds the active SA that can keep its keys under `policy`.
-    pub fn continuing(&self, policy: &SecurityAssociationPolicy) -> Option<&Association> {
-        self.in_force()
-            .find(|association| association.continues(policy))
+    pub fn find_compatible(&self, policy: &SecurityAssociationPolicy) -> Option<&Association> {
+        self.active()
+            .find(|association| association.is_compatible_with(policy))
     }
 
     /// Returns the highest SA number assigned so far.
-    pub fn highest(&self) -> u16 {
+    pub fn highest_number(&self) -> u16 {
         self.highest
     }
 
     /// Returns all key chains, each with its SA and IP version.
-    pub fn chains(&self) -> impl Iterator<Item = (&Association, u8, &Chain)> {
+    pub fn chains(&self) -> impl Iterator<Item = (&Association, u8, &KeyChain)> {
         self.iter().flat_map(|association| {
             association
                 .chains
@@ -182,9 +182,9 @@ impl Associations {
     }
 
     /// Returns every pair of SA and address family that needs keys under the active policy.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot<'_>> {
-        self.in_force().flat_map(|association| {
-            families(&association.policy).map(move |family| Slot {
+    pub(crate) fn chain_slots(&self) -> impl Iterator<Item = KeyChainSlot<'_>> {
+        self.active().flat_map(|association| {
+            encrypted_families(&association.policy).map(move |family| KeyChainSlot {
                 association,
                 family,
                 chain: association.chains.get(&family),
@@ -192,7 +192,7 @@ impl Associations {
         })
     }
 
-    fn chains_mut(&mut self) -> impl Iterator<Item = &mut Chain> {
+    fn chains_mut(&mut self) -> impl Iterator<Item = &mut KeyChain> {
         let associations = self.by_number.values_mut();
         associations.flat_map(|association| association.chains.values_mut())
     }
@@ -206,19 +206,19 @@ impl Associations {
         keys.find(|key| key.spi == spi)
     }
 
-    pub(super) fn chain_mut(&mut self, number: u16, family: u8) -> Option<&mut Chain> {
+    pub(super) fn chain_mut(&mut self, number: u16, family: u8) -> Option<&mut KeyChain> {
         let association = self
             .by_number
             .get_mut(&number)
             .filter(|association| !association.removed)?;
-        families(&association.policy)
+        encrypted_families(&association.policy)
             .any(|other| other == family)
             .then(|| association.chains.entry(family).or_default())
     }
 
     /// Adds a security association. Returns `false` unless `number` is the next SA number in
     /// sequence.
-    pub(super) fn begin(&mut self, number: u16, policy: SecurityAssociationPolicy) -> bool {
+    pub(super) fn insert(&mut self, number: u16, policy: SecurityAssociationPolicy) -> bool {
         if self.highest.checked_add(1) != Some(number) {
             return false;
         }
@@ -235,9 +235,12 @@ impl Associations {
 
     /// Updates the order and lifetimes of the SAs that are compatible with `policies`, and marks
     /// all other SAs as removed.
-    pub(super) fn follow(&mut self, policies: &[SecurityAssociationPolicy]) {
+    pub(super) fn apply_policies(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
-            match policies.iter().find(|policy| association.continues(policy)) {
+            match policies
+                .iter()
+                .find(|policy| association.is_compatible_with(policy))
+            {
                 Some(policy) => association.policy = policy.clone(),
                 None => association.removed = true,
             }
@@ -247,7 +250,7 @@ impl Associations {
     /// Drops expired keys, and drops removed SAs that have no keys left.
     pub(super) fn prune(&mut self, time: LogTime) {
         for chain in self.chains_mut() {
-            chain.keys.retain(|key| key.gone() > time);
+            chain.keys.retain(|key| key.expires_at() > time);
         }
         self.by_number
             .retain(|_, it| !it.removed || it.chains.values().any(|chain| !chain.keys.is_empty()));

@@ -5,18 +5,22 @@ use std::time::Duration;
 
 use crds::policy::{self, GroupPolicy, IkeKeyExchange, RegistrationPolicy};
 use gikev2::exchange::proposal::IkeProposal;
-use gikev2::responder::{Refusal, RejectReason};
+use gikev2::responder::{RegistrationRejection, RejectReason};
 use gikev2::wire::ExchangeType;
-use keyserver_core::audit::{AuditEvent, RefusalCause};
+use keyserver_core::audit::{AuditEvent, RejectionCause};
 use keyserver_core::server::AdminRequest;
 
 use crate::world::{GROUP, GROUP_ID, Member, World, policy};
 
-const STRONG: &str = "AES256GCM-SHA384-X25519MLKEM768";
-const WEAK: &str = "AES256GCM-SHA384-ECP256";
+const STRONG_PROPOSAL: &str = "AES256GCM-SHA384-X25519MLKEM768";
+const WEAK_PROPOSAL: &str = "AES256GCM-SHA384-ECP256";
 
 /// Returns a group policy that accepts only `key_exchange`.
-fn only(name: &str, group_id: u32, key_exchange: IkeKeyExchange) -> GroupPolicy {
+fn policy_with_key_exchange(
+    name: &str,
+    group_id: u32,
+    key_exchange: IkeKeyExchange,
+) -> GroupPolicy {
     let mut policy = policy();
     policy.name = name.to_owned();
     policy.group_id = group_id;
@@ -28,7 +32,7 @@ fn only(name: &str, group_id: u32, key_exchange: IkeKeyExchange) -> GroupPolicy 
     policy
 }
 
-fn offering(number: u8, group: u32, proposals: &[&str]) -> Member {
+fn member_with_proposals(number: u8, group: u32, proposals: &[&str]) -> Member {
     let mut member = Member::new(number);
     member.group = group;
     let parse = |text: &&str| text.parse::<IkeProposal>().expect("a proposal");
@@ -43,25 +47,31 @@ fn proposals(world: &mut World, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_another_group_accepts_is_not_enough_for_a_member_of_this_one() {
+fn rejects_proposal_that_only_another_group_accepts() {
     let mut world = World::new(2, 90);
     for policy in [
-        only("strict", 1, IkeKeyExchange::X25519MlKem768),
-        only("lenient", 2, IkeKeyExchange::Ecp256),
+        policy_with_key_exchange("strict", 1, IkeKeyExchange::X25519MlKem768),
+        policy_with_key_exchange("lenient", 2, IkeKeyExchange::Ecp256),
     ] {
         world.put_policy(&policy).expect("accepted");
     }
-    world.add(offering(1, 1, &[WEAK]), 1);
-    world.add(offering(2, 1, &[STRONG]), 1);
-    world.add(offering(3, 2, &[WEAK]), 1);
-    world.add(offering(4, 1, &["AES256GCM-SHA256-X25519MLKEM768"]), 1);
+    world.add_member(member_with_proposals(1, 1, &[WEAK_PROPOSAL]), 1);
+    world.add_member(member_with_proposals(2, 1, &[STRONG_PROPOSAL]), 1);
+    world.add_member(member_with_proposals(3, 2, &[WEAK_PROPOSAL]), 1);
+    world.add_member(
+        member_with_proposals(4, 1, &["AES256GCM-SHA256-X25519MLKEM768"]),
+        1,
+    );
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::NoProposalChosen));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::NoProposalChosen)
+    );
     assert!(world.member(1).keys.is_empty());
     assert!(world.audit.iter().any(|event| matches!(event,
-        AuditEvent::Refused { group, identity, cause: RefusalCause::Proposal, .. }
+        AuditEvent::RegistrationDenied { group, identity, cause: RejectionCause::Proposal, .. }
             if group == "strict" && identity == "FQDN:m-1.member.getvpn")));
-    for (number, text) in [(2, STRONG), (3, WEAK)] {
+    for (number, text) in [(2, STRONG_PROPOSAL), (3, WEAK_PROPOSAL)] {
         assert_eq!(world.member(number).registrations, 1);
         let used = world.member(number).proposal.map(|it| it.to_string());
         assert_eq!(used.as_deref(), Some(text));
@@ -77,84 +87,97 @@ fn what_another_group_accepts_is_not_enough_for_a_member_of_this_one() {
     parameters.group = gikev2::wire::Identification::group(1);
     let ike_sa = world.members.get_mut(&IpAddr::from([10, 1, 3, 2]));
     let initiator = ike_sa.and_then(|member| member.initiator.as_mut());
-    let asked = initiator.is_some_and(|it| it.register(now, parameters, &mut world.entropy));
-    assert!(asked);
+    let requested = initiator.is_some_and(|it| it.register(now, parameters, &mut world.entropy));
+    assert!(requested);
     world.settle();
-    assert_eq!(world.member(3).refusal, Some(Refusal::NoProposalChosen));
+    assert_eq!(
+        world.member(3).rejection,
+        Some(RegistrationRejection::NoProposalChosen)
+    );
     assert_eq!(world.member(3).registrations, 1);
 }
 
 // GET VPN row 210
 #[test]
-fn a_proposal_that_two_groups_share_is_shown_by_both_and_taken_back_from_one() {
+fn shared_proposal_can_be_removed_from_one_group() {
     let mut world = World::new(1, 91);
     for (name, group_id) in [("first", 1), ("second", 2)] {
-        let policy = only(name, group_id, IkeKeyExchange::Ecp256);
+        let policy = policy_with_key_exchange(name, group_id, IkeKeyExchange::Ecp256);
         world.put_policy(&policy).expect("accepted");
     }
-    assert_eq!(proposals(&mut world, "first"), [WEAK]);
-    assert_eq!(proposals(&mut world, "second"), [WEAK]);
-    let changed = only("first", 1, IkeKeyExchange::X25519MlKem768);
+    assert_eq!(proposals(&mut world, "first"), [WEAK_PROPOSAL]);
+    assert_eq!(proposals(&mut world, "second"), [WEAK_PROPOSAL]);
+    let changed = policy_with_key_exchange("first", 1, IkeKeyExchange::X25519MlKem768);
     world.put_policy(&changed).expect("accepted");
-    assert_eq!(proposals(&mut world, "first"), [STRONG]);
-    assert_eq!(proposals(&mut world, "second"), [WEAK]);
-    world.add(offering(1, 1, &[WEAK, STRONG]), 0);
+    assert_eq!(proposals(&mut world, "first"), [STRONG_PROPOSAL]);
+    assert_eq!(proposals(&mut world, "second"), [WEAK_PROPOSAL]);
+    world.add_member(
+        member_with_proposals(1, 1, &[WEAK_PROPOSAL, STRONG_PROPOSAL]),
+        0,
+    );
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::NoProposalChosen));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::NoProposalChosen)
+    );
     let group = "second".to_owned();
     world
         .admin(AdminRequest::DeleteGroup { group })
         .expect("deleted");
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.settle();
     let used = world.member(1).proposal.map(|it| it.to_string());
     assert_eq!(
         used.as_deref(),
-        Some(STRONG),
+        Some(STRONG_PROPOSAL),
         "no group accepts the weak proposal any more"
     );
 }
 
 /// Creates a simulation in which member 1 is registered and members 2 and 3 are stuck with
 /// half-open IKE SAs.
-fn crowded(seed: u64, registration: RegistrationPolicy, places: usize) -> World {
+fn world_with_stalled_registrations(
+    seed: u64,
+    registration: RegistrationPolicy,
+    max_half_open: usize,
+) -> World {
     let mut world = World::new(1, seed);
-    world.limits.half_open = places;
+    world.limits.max_half_open = max_half_open;
     world.restart(0);
     let mut policy = policy();
     policy.registration = registration;
     world.put_policy(&policy).expect("accepted");
     world.join(1);
     world.expects_traffic = true;
-    world.loses = Box::new(|datagram| {
-        let slow = (2..=3).any(|number| datagram.local.ip() == IpAddr::from([10, 1, number, 2]));
-        slow && datagram.payload.get(18) != Some(&ExchangeType::IKE_SA_INIT.0)
+    world.should_drop = Box::new(|datagram| {
+        let stalled = (2..=3).any(|number| datagram.local.ip() == IpAddr::from([10, 1, number, 2]));
+        stalled && datagram.payload.get(18) != Some(&ExchangeType::IKE_SA_INIT.0)
     });
     for number in 2..=3 {
-        begin(&mut world, number);
+        start_registration(&mut world, number);
     }
     world
 }
 
-fn begin(world: &mut World, number: u8) {
-    world.add(Member::new(number), 0);
+fn start_registration(world: &mut World, number: u8) {
+    world.add_member(Member::new(number), 0);
     // Exempt the member from the connectivity check until it has registered.
     world.member(number).excluded = true;
     world.settle();
 }
 
-fn turned_away(world: &World, wanted: &RejectReason) -> usize {
+fn count_rejections(world: &World, expected: &RejectReason) -> usize {
     let events = world.audit.iter();
     events
-        .filter(|event| matches!(event, AuditEvent::Rejected { reason, .. } if reason == wanted))
+        .filter(|event| matches!(event, AuditEvent::Rejected { reason, .. } if reason == expected))
         .count()
 }
 
 /// Asserts that an overloaded key server rejects member 4 without affecting other members, and that
 /// member 4 later registers by retrying.
-fn comes_through_later(mut world: World, reason: &RejectReason) {
-    begin(&mut world, 4);
-    assert_eq!(turned_away(&world, reason), 1);
+fn assert_rejected_then_registers(mut world: World, reason: &RejectReason) {
+    start_registration(&mut world, 4);
+    assert_eq!(count_rejections(&world, reason), 1);
     let request = AdminRequest::Rekey {
         group: GROUP.to_owned(),
         replace: false,
@@ -163,18 +186,19 @@ fn comes_through_later(mut world: World, reason: &RejectReason) {
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(2));
     assert!(
-        turned_away(&world, reason) > 1,
+        count_rejections(&world, reason) > 1,
         "member 4 should have retried"
     );
     assert_eq!(world.member(4).registrations, 0);
     assert!(!world.member(1).rekeys.is_empty(), "members get new keys");
-    assert!(
-        world
-            .audit
-            .iter()
-            .any(|event| matches!(event, AuditEvent::Delivered { silent: 0, .. }))
-    );
-    world.loses = Box::new(|_| false);
+    assert!(world.audit.iter().any(|event| matches!(
+        event,
+        AuditEvent::Delivered {
+            unacknowledged: 0,
+            ..
+        }
+    )));
+    world.should_drop = Box::new(|_| false);
     world.advance(Duration::from_secs(10));
     for number in 1..=4 {
         assert_eq!(world.member(number).registrations, 1, "member {number}");
@@ -183,7 +207,7 @@ fn comes_through_later(mut world: World, reason: &RejectReason) {
 }
 
 #[test]
-fn a_member_that_registers_without_end_does_not_use_up_the_sender_ids_of_the_others() {
+fn registration_flood_does_not_exhaust_sender_ids() {
     let mut world = World::new(3, 94);
     let mut policy = policy();
     policy.sender_id_bits = 8;
@@ -192,17 +216,20 @@ fn a_member_that_registers_without_end_does_not_use_up_the_sender_ids_of_the_oth
     // Rotating through the key servers does not bypass the rate limit.
     let storm = |world: &mut World| {
         for attempt in 0..30 {
-            world.register_again(1, attempt % 3);
+            world.reregister(1, attempt % 3);
             world.settle();
         }
-        assert_eq!(world.member(1).refusal, Some(Refusal::RegistrationFailed));
+        assert_eq!(
+            world.member(1).rejection,
+            Some(RegistrationRejection::RegistrationFailed)
+        );
         world.member(1).registrations
     };
     assert_eq!(storm(&mut world), 10);
     assert!(world.audit.iter().any(|event| matches!(event,
-        AuditEvent::Refused { identity, cause: RefusalCause::TooOften, .. }
+        AuditEvent::RegistrationDenied { identity, cause: RejectionCause::RateLimited, .. }
             if identity == "FQDN:m-1.member.getvpn")));
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.settle();
     assert_eq!(world.member(2).registrations, 2);
     assert_eq!(world.status().sender_ids_used, 12);
@@ -221,20 +248,19 @@ fn registrations_beyond_the_limit_are_refused_and_counted_while_members_keep_wor
         request_limit: 2,
         ..RegistrationPolicy::default()
     };
-    let world = crowded(92, registration, 4_096);
-    comes_through_later(world, &RejectReason::RegistrationLimit);
+    let world = world_with_stalled_registrations(92, registration, 4_096);
+    assert_rejected_then_registers(world, &RejectReason::RegistrationLimit);
 }
 
 // GET VPN row 223
 #[test]
-fn unless_told_otherwise_a_key_server_turns_newcomers_away_when_three_quarters_of_its_places_are_taken()
- {
+fn rejects_new_members_at_default_threshold_of_75_percent() {
     let unset: GroupPolicy = serde_json::from_value(serde_json::json!({
         "name": GROUP, "groupId": GROUP_ID, "securityAssociations": [],
     }))
     .expect("a policy");
     assert_eq!(unset.registration.resource_threshold_percent, 75);
     // 75 % of a limit of three half-open SAs rounds down to two.
-    let world = crowded(93, unset.registration, 3);
-    comes_through_later(world, &RejectReason::HalfOpenLimit);
+    let world = world_with_stalled_registrations(93, unset.registration, 3);
+    assert_rejected_then_registers(world, &RejectReason::HalfOpenLimit);
 }

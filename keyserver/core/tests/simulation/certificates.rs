@@ -11,7 +11,7 @@ use keyserver_core::identity::MemberIdentity;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::state::command::RekeyReason;
 
-use crate::registration::{EXISTS_IN_THE_LOG_ALONE, register_as};
+use crate::registration::{SYNTHETIC_MEMBER_ADDRESS, register_as};
 use crate::world::{GROUP, GROUP_ID, World};
 
 /// Returns a policy whose keys outlast the test, so that synthetic members are not removed for
@@ -23,11 +23,11 @@ fn policy() -> GroupPolicy {
 }
 
 /// Registers a synthetic member whose certificate expires after `seconds`.
-fn certified(world: &mut World, number: u32, name: &str, seconds: u64) {
-    let end = i64::try_from(world.unix_ms() / 1_000 + seconds).expect("a date");
+fn register_with_certificate(world: &mut World, number: u32, name: &str, seconds: u64) {
+    let not_after = i64::try_from(world.unix_ms() / 1_000 + seconds).expect("a date");
     let identity = MemberIdentity::new(&Identification::fqdn(name), None);
-    let says = vec![MemberIdentity::certificate_end(end)];
-    let outcome = register_as(world, number, identity, says);
+    let other_names = vec![MemberIdentity::certificate_expiry_marker(not_after)];
+    let outcome = register_as(world, number, identity, other_names);
     assert!(matches!(outcome, Outcome::Registered { .. }));
 }
 
@@ -37,29 +37,32 @@ fn members(world: &mut World) -> Vec<String> {
 }
 
 #[test]
-fn a_member_whose_certificate_ended_is_told_so_and_gets_no_key_and_the_others_lose_nothing() {
+fn expired_member_is_notified_and_excluded_without_traffic_loss() {
     let mut world = World::new(3, 210);
     world.put_policy(&policy()).expect("accepted");
     world.join(4);
     world.expects_traffic = true;
-    certified(&mut world, 1, "late", 60);
-    certified(&mut world, 2, "renewed", 60);
-    let told = Rc::new(Cell::new(0));
-    let seen = told.clone();
-    world.loses = Box::new(move |datagram| {
-        seen.set(seen.get() + usize::from(datagram.remote == EXISTS_IN_THE_LOG_ALONE));
+    register_with_certificate(&mut world, 1, "late", 60);
+    register_with_certificate(&mut world, 2, "renewed", 60);
+    let notifications = Rc::new(Cell::new(0));
+    let seen = notifications.clone();
+    world.should_drop = Box::new(move |datagram| {
+        seen.set(seen.get() + usize::from(datagram.remote == SYNTHETIC_MEMBER_ADDRESS));
         false
     });
     world.advance(Duration::from_secs(50));
-    certified(&mut world, 3, "renewed", 3_600);
+    register_with_certificate(&mut world, 3, "renewed", 3_600);
     world.advance(Duration::from_secs(15));
     assert_eq!(members(&mut world).len(), 6);
     let before = world.rekeys().len();
-    told.set(0);
+    notifications.set(0);
     world.advance(Duration::from_secs(10));
-    let left = members(&mut world);
-    assert_eq!(left.len(), 5);
-    assert!(!left.contains(&"FQDN:late".to_owned()), "{left:?}");
+    let remaining = members(&mut world);
+    assert_eq!(remaining.len(), 5);
+    assert!(
+        !remaining.contains(&"FQDN:late".to_owned()),
+        "{remaining:?}"
+    );
     let reasons: Vec<RekeyReason> = world.rekeys()[before..]
         .iter()
         .map(|rekey| rekey.reason)
@@ -69,40 +72,40 @@ fn a_member_whose_certificate_ended_is_told_so_and_gets_no_key_and_the_others_lo
         [RekeyReason::KeyEncryptionKey, RekeyReason::Replaced]
     );
     assert!(
-        told.get() > 0,
+        notifications.get() > 0,
         "the expired member should be notified of its exclusion"
     );
-    let ended = world.audit.iter().filter_map(|event| match event {
-        AuditEvent::CertificateEnded { identity, .. } => Some(identity.as_str()),
+    let expired = world.audit.iter().filter_map(|event| match event {
+        AuditEvent::CertificateExpired { identity, .. } => Some(identity.as_str()),
         _ => None,
     });
     // The events of all key servers are collected, but only the primary reports the expiry.
-    assert_eq!(ended.collect::<Vec<_>>(), ["FQDN:late"]);
+    assert_eq!(expired.collect::<Vec<_>>(), ["FQDN:late"]);
     let group = world.primary().state().group(GROUP_ID).expect("the group");
     assert!(
-        group.members.departed().is_empty(),
+        group.members.departed_leaves().is_empty(),
         "the expired member's key tree leaf should be freed"
     );
     assert!(group.members.evicted().is_empty());
-    certified(&mut world, 4, "late", 3_600);
+    register_with_certificate(&mut world, 4, "late", 3_600);
     world.advance(Duration::from_secs(120));
     assert_eq!(members(&mut world).len(), 6);
 }
 
 #[test]
-fn a_new_primary_knows_whose_certificate_ends() {
+fn new_primary_enforces_certificate_expiry() {
     let mut world = World::new(3, 211);
     world.put_policy(&policy()).expect("accepted");
     world.join(1);
-    certified(&mut world, 1, "late", 300);
+    register_with_certificate(&mut world, 1, "late", 300);
     world.advance(Duration::from_secs(5));
     world.elect(Some(1));
-    let ended = |world: &World| {
+    let expired = |world: &World| {
         let mut events = world.audit.iter();
-        events.any(|event| matches!(event, AuditEvent::CertificateEnded { .. }))
+        events.any(|event| matches!(event, AuditEvent::CertificateExpired { .. }))
     };
     world.advance(Duration::from_secs(290));
-    assert!(!ended(&world));
+    assert!(!expired(&world));
     world.advance(Duration::from_secs(60));
-    assert!(ended(&world));
+    assert!(expired(&world));
 }

@@ -14,14 +14,14 @@ use keyserver_core::state::command::RekeyReason;
 
 use crate::world::{GROUP, Member, World, multicast, policy};
 
-const REKEY: u8 = 41;
-const ACKNOWLEDGEMENT: u8 = 240;
+const GSA_REKEY: u8 = 41;
+const REKEY_ACK: u8 = 240;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn trigger(world: &mut World) {
+fn trigger_rekey(world: &mut World) {
     let request = AdminRequest::Rekey {
         group: GROUP.to_owned(),
         replace: false,
@@ -31,7 +31,7 @@ fn trigger(world: &mut World) {
 }
 
 /// Returns a policy whose keys outlast every test in this file.
-fn lasting() -> GroupPolicy {
+fn long_lived_policy() -> GroupPolicy {
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
     policy.rekey.kek_lifetime_seconds = 86_400;
@@ -40,7 +40,7 @@ fn lasting() -> GroupPolicy {
 
 // GET VPN row 79
 #[test]
-fn each_trigger_alone_makes_one_rekey_with_its_own_reason() {
+fn each_trigger_causes_one_rekey_with_matching_reason() {
     let reasons = |policy: &GroupPolicy, then: &mut dyn FnMut(&mut World)| {
         let mut world = World::new(1, 120);
         world.put_policy(policy).expect("accepted");
@@ -58,22 +58,22 @@ fn each_trigger_alone_makes_one_rekey_with_its_own_reason() {
     };
     // With a 20 s traffic key and one staged successor, exactly one more key is generated within 25
     // s.
-    let mut short = lasting();
+    let mut short = long_lived_policy();
     short.security_associations[0].lifetime_ms = 20_000;
     let wait = &mut |world: &mut World| world.advance(seconds(25));
     assert_eq!(reasons(&short, wait), [RekeyReason::TrafficKey]);
-    let mut short = lasting();
+    let mut short = long_lived_policy();
     short.security_associations[0].lifetime_ms = 60_000;
     short.rekey.kek_lifetime_seconds = 60;
     let wait = &mut |world: &mut World| world.advance(seconds(52));
     assert_eq!(reasons(&short, wait), [RekeyReason::KeyEncryptionKey]);
     let change = &mut |world: &mut World| {
-        let mut changed = lasting();
+        let mut changed = long_lived_policy();
         changed.security_associations[0].rules[0].source = "10.0.0.0/9".parse().expect("network");
         world.put_policy(&changed).expect("accepted");
         world.advance(seconds(25));
     };
-    assert_eq!(reasons(&lasting(), change), [RekeyReason::Policy]);
+    assert_eq!(reasons(&long_lived_policy(), change), [RekeyReason::Policy]);
 }
 
 // GET VPN row 83
@@ -81,19 +81,19 @@ fn each_trigger_alone_makes_one_rekey_with_its_own_reason() {
 fn the_number_of_multicast_rekeys_does_not_depend_on_the_number_of_members() {
     let datagrams = |members: u8| {
         let mut world = World::new(1, 121);
-        let mut policy = lasting();
+        let mut policy = long_lived_policy();
         policy.rekey.transport = multicast();
         world.put_policy(&policy).expect("accepted");
         world.join(members);
         let count = Rc::new(Cell::new(0));
         let counter = count.clone();
-        world.loses = Box::new(move |datagram| {
-            if datagram.payload.get(18) == Some(&REKEY) {
+        world.should_drop = Box::new(move |datagram| {
+            if datagram.payload.get(18) == Some(&GSA_REKEY) {
                 counter.set(counter.get() + 1);
             }
             false
         });
-        trigger(&mut world);
+        trigger_rekey(&mut world);
         world.advance(seconds(30));
         for number in 1..=members {
             assert_eq!(world.member(number).rekeys.len(), 1);
@@ -107,18 +107,18 @@ fn the_number_of_multicast_rekeys_does_not_depend_on_the_number_of_members() {
 
 // GET VPN row 86
 #[test]
-fn under_multicast_nothing_is_claimed_about_the_activity_of_a_member() {
+fn member_activity_is_unknown_with_multicast() {
     let activity = |world: &mut World| -> Vec<MemberActivity> {
         let rows = world.primary().members(GROUP).expect("the group");
         rows.iter().map(|row| row.activity).collect()
     };
     let mut world = World::new(1, 122);
-    let mut policy = lasting();
+    let mut policy = long_lived_policy();
     policy.rekey.transport = multicast();
     world.put_policy(&policy).expect("accepted");
     world.join(2);
     world.member(2).online = false;
-    trigger(&mut world);
+    trigger_rekey(&mut world);
     world.advance(seconds(60));
     assert_eq!(activity(&mut world), [MemberActivity::Unknown; 2]);
     // With unicast, the offline member is reported as silent. The rekey that switches to unicast is
@@ -126,7 +126,7 @@ fn under_multicast_nothing_is_claimed_about_the_activity_of_a_member() {
     policy.rekey.transport = RekeyTransport::Unicast;
     world.put_policy(&policy).expect("accepted");
     assert_eq!(activity(&mut world), [MemberActivity::Unknown; 2]);
-    trigger(&mut world);
+    trigger_rekey(&mut world);
     world.advance(seconds(5));
     assert_eq!(
         activity(&mut world),
@@ -136,31 +136,31 @@ fn under_multicast_nothing_is_claimed_about_the_activity_of_a_member() {
 
 // GET VPN row 88
 #[test]
-fn a_lost_acknowledgement_costs_one_copy_and_the_member_applies_the_rekey_once() {
+fn lost_acknowledgement_causes_one_retransmission() {
     let mut world = World::new(1, 123);
-    let mut policy = lasting();
+    let mut policy = long_lived_policy();
     policy.rekey.acknowledgement_timeout_ms = 10_000;
     world.put_policy(&policy).expect("accepted");
     world.join(1);
     let (rekeys, acknowledgements) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
     let (sent, arrived) = (rekeys.clone(), acknowledgements.clone());
     let mut lost = false;
-    world.loses = Box::new(move |datagram| match datagram.payload.get(18) {
-        Some(&REKEY) => {
+    world.should_drop = Box::new(move |datagram| match datagram.payload.get(18) {
+        Some(&GSA_REKEY) => {
             sent.set(sent.get() + 1);
             false
         }
-        Some(&ACKNOWLEDGEMENT) if !lost => {
+        Some(&REKEY_ACK) if !lost => {
             lost = true;
             true
         }
-        Some(&ACKNOWLEDGEMENT) => {
+        Some(&REKEY_ACK) => {
             arrived.set(arrived.get() + 1);
             false
         }
         _ => false,
     });
-    trigger(&mut world);
+    trigger_rekey(&mut world);
     world.advance(seconds(60));
     assert_eq!((rekeys.get(), acknowledgements.get()), (2, 1));
     assert_eq!(world.member(1).rekeys.len(), 1);
@@ -169,20 +169,24 @@ fn a_lost_acknowledgement_costs_one_copy_and_the_member_applies_the_rekey_once()
 }
 
 #[test]
-fn each_rekey_is_delivered_once_and_missed_also_by_who_registered_again_meanwhile() {
+fn rekeys_pending_at_reregistration_are_reported_once_as_missed() {
     let mut world = World::new(3, 126);
-    let mut policy = lasting();
+    let mut policy = long_lived_policy();
     policy.rekey.acknowledgement_timeout_ms = 10_000;
     world.put_policy(&policy).expect("accepted");
     world.join(3);
     world.member(2).online = false;
     for _ in 0..3 {
-        trigger(&mut world);
+        trigger_rekey(&mut world);
         world.advance(seconds(1));
     }
-    let silent = |world: &World, wanted: bool| -> Vec<u32> {
+    let silent = |world: &World, by_self: bool| -> Vec<u32> {
         let events = world.audit.iter().filter_map(|event| match event {
-            AuditEvent::Delivered { silent, own, .. } if *own == wanted => Some(*silent),
+            AuditEvent::Delivered {
+                unacknowledged: silent,
+                sent_by_self: own,
+                ..
+            } if *own == by_self => Some(*silent),
             _ => None,
         });
         events.collect()
@@ -192,7 +196,7 @@ fn each_rekey_is_delivered_once_and_missed_also_by_who_registered_again_meanwhil
         "all deliveries should still be waiting for member 2"
     );
     world.member(2).online = true;
-    world.register_again(2, 1);
+    world.reregister(2, 1);
     world.advance(seconds(1));
     assert_eq!(silent(&world, true), [1; 3]);
     assert_eq!(
@@ -204,18 +208,19 @@ fn each_rekey_is_delivered_once_and_missed_also_by_who_registered_again_meanwhil
 
 // GET VPN row 90
 #[test]
-fn a_member_that_never_acknowledges_leaves_the_table_and_gets_no_more_rekeys() {
+fn unresponsive_member_is_removed_and_gets_no_more_rekeys() {
     let mut world = World::new(1, 124);
     let policy = policy();
     let threshold = usize::from(policy.rekey.eviction_threshold);
     world.put_policy(&policy).expect("accepted");
     world.join(3);
-    let deaf = world.member(3).address.ip();
+    let unreachable_ip = world.member(3).address.ip();
     let registration = world.member(3).registration_id.expect("registered");
     let pushes: Rc<RefCell<BTreeMap<u32, u32>>> = Rc::default();
     let seen = pushes.clone();
-    world.loses = Box::new(move |datagram| {
-        let is_push = datagram.payload.get(18) == Some(&REKEY) && datagram.remote.ip() == deaf;
+    world.should_drop = Box::new(move |datagram| {
+        let is_push =
+            datagram.payload.get(18) == Some(&GSA_REKEY) && datagram.remote.ip() == unreachable_ip;
         if is_push {
             let id = u32::from_be_bytes(*datagram.payload[20..].first_chunk().expect("an ID"));
             *seen.borrow_mut().entry(id).or_default() += 1;
@@ -225,7 +230,7 @@ fn a_member_that_never_acknowledges_leaves_the_table_and_gets_no_more_rekeys() {
     world.advance(seconds(70));
     let rows = world.primary().members(GROUP).expect("the group");
     assert_eq!(rows.len(), 2);
-    assert!(rows.iter().all(|row| row.address.ip() != deaf));
+    assert!(rows.iter().all(|row| row.address.ip() != unreachable_ip));
     let removals = world.audit.iter().filter(|event| {
         matches!(event, AuditEvent::Removed { registration_ids, .. } if *registration_ids == [registration])
     });
@@ -246,7 +251,7 @@ fn a_member_that_never_acknowledges_leaves_the_table_and_gets_no_more_rekeys() {
 
 // GET VPN row 91
 #[test]
-fn the_table_matches_reality_after_several_members_died() {
+fn dead_members_are_removed_from_member_table() {
     let mut world = World::new(3, 125);
     world.put_policy(&policy()).expect("accepted");
     world.join(8);
@@ -266,7 +271,7 @@ fn the_table_matches_reality_after_several_members_died() {
 }
 
 #[test]
-fn whoever_missed_a_key_gets_it_with_the_first_rekey_of_the_next_primary() {
+fn first_rekey_of_new_primary_resends_missed_keys() {
     let mut world = World::new(2, 128);
     let mut policy = policy();
     policy.rekey.transport = multicast();
@@ -280,17 +285,17 @@ fn whoever_missed_a_key_gets_it_with_the_first_rekey_of_the_next_primary() {
     // Advance until the other member sends with the key that member 2 missed.
     world.advance(seconds(16));
     let now = world.now;
-    let spi = world.member(1).outbound(now, 1).expect("a key");
-    assert!(world.member(2).opens(now, spi));
+    let spi = world.member(1).outbound_spi(now, 1).expect("a key");
+    assert!(world.member(2).can_decrypt(now, spi));
 }
 
 // GET VPN row 31
 #[test]
 fn three_hundred_members_spread_over_three_key_servers_are_rekeyed_by_one() {
     let mut world = World::new(3, 126);
-    world.put_policy(&lasting()).expect("accepted");
+    world.put_policy(&long_lived_policy()).expect("accepted");
     for number in 1..=300 {
-        world.add(Member::numbered(number), usize::from(number) % 3);
+        world.add_member(Member::with_number(number), usize::from(number) % 3);
     }
     world.settle();
     let rows = world.primary().members(GROUP).expect("the group");
@@ -303,7 +308,7 @@ fn three_hundred_members_spread_over_three_key_servers_are_rekeyed_by_one() {
         shares.values().all(|share| (75..=126).contains(share)),
         "{shares:?}"
     );
-    trigger(&mut world);
+    trigger_rekey(&mut world);
     world.advance(seconds(10));
     assert!(
         world
@@ -316,11 +321,11 @@ fn three_hundred_members_spread_over_three_key_servers_are_rekeyed_by_one() {
 
 // GET VPN row 64
 #[test]
-fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
+fn rekey_waits_for_replication_to_all_reachable_key_servers() {
     let mut world = World::new(3, 127);
-    world.put_policy(&lasting()).expect("accepted");
+    world.put_policy(&long_lived_policy()).expect("accepted");
     world.join(4);
-    let told = |world: &World| -> Vec<usize> {
+    let rekey_counts = |world: &World| -> Vec<usize> {
         let members = world.members.values();
         members.map(|member| member.rekeys.len()).collect()
     };
@@ -330,17 +335,17 @@ fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
         key_encryption_key: false,
     };
     // With two of three replicas, the rekey is committed but not sent yet.
-    world.nodes[2].follows = false;
-    world.ask(0, replace());
+    world.nodes[2].receives_log = false;
+    world.submit_admin(0, replace());
     world.settle();
     assert_eq!(
         world.rekeys().last().map(|it| it.reason),
         Some(RekeyReason::Replaced)
     );
-    assert_eq!(told(&world), [0; 4]);
-    world.nodes[2].follows = true;
+    assert_eq!(rekey_counts(&world), [0; 4]);
+    world.nodes[2].receives_log = true;
     world.settle();
-    assert_eq!(told(&world), [1; 4]);
+    assert_eq!(rekey_counts(&world), [1; 4]);
     let now = world.now;
     let held: Vec<_> = world
         .member(1)
@@ -356,19 +361,19 @@ fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
 
     // The primary waits only briefly for a lagging key server, and not at all for a stopped key
     // server.
-    world.nodes[2].follows = false;
-    world.ask(0, replace());
+    world.nodes[2].receives_log = false;
+    world.submit_admin(0, replace());
     world.advance(Duration::from_millis(300));
-    assert_eq!(told(&world), [2; 4]);
+    assert_eq!(rekey_counts(&world), [2; 4]);
     world.kill(2);
-    world.ask(0, replace());
+    world.submit_admin(0, replace());
     world.settle();
-    assert_eq!(told(&world), [3; 4]);
+    assert_eq!(rekey_counts(&world), [3; 4]);
 }
 
 /// Returns a policy with `count` rules. Each rule takes 40 bytes in a message.
-fn with_rules(count: u8) -> GroupPolicy {
-    let mut policy = lasting();
+fn policy_with_rules(count: u8) -> GroupPolicy {
+    let mut policy = long_lived_policy();
     let rules = &mut policy.security_associations[0].rules;
     let template = rules[0].clone();
     rules.extend((1..count).map(|number| {
@@ -381,31 +386,31 @@ fn with_rules(count: u8) -> GroupPolicy {
 }
 
 #[test]
-fn only_members_that_may_lack_the_access_list_have_it_repeated() {
-    const RULES: u8 = 60;
-    const LIST: usize = RULES as usize * 40;
+fn access_list_is_resent_only_if_a_member_may_lack_it() {
+    const RULE_COUNT: u8 = 60;
+    const ACCESS_LIST_LEN: usize = RULE_COUNT as usize * 40;
     let mut world = World::new(3, 129);
-    let mut policy = with_rules(RULES);
+    let mut policy = policy_with_rules(RULE_COUNT);
     policy.rekey.eviction_threshold = 10;
     world.put_policy(&policy).expect("accepted");
     world.join(3);
-    let states_list = |world: &mut World| {
-        trigger(world);
+    let rekey_includes_list = |world: &mut World| {
+        trigger_rekey(world);
         world.advance(seconds(5));
         let rekeys = world.rekeys();
         let message = rekeys.last().and_then(|rekey| rekey.message.clone());
         let datagrams = message.expect("a message").datagrams;
-        datagrams.iter().map(Vec::len).sum::<usize>() > LIST
+        datagrams.iter().map(Vec::len).sum::<usize>() > ACCESS_LIST_LEN
     };
-    states_list(&mut world);
+    rekey_includes_list(&mut world);
     assert!(
-        !states_list(&mut world),
+        !rekey_includes_list(&mut world),
         "all members already have the access list"
     );
     world.member(3).online = false;
-    assert!(!states_list(&mut world));
+    assert!(!rekey_includes_list(&mut world));
     assert!(
-        !states_list(&mut world),
+        !rekey_includes_list(&mut world),
         "the offline member already has the access list"
     );
 
@@ -413,13 +418,13 @@ fn only_members_that_may_lack_the_access_list_have_it_repeated() {
     world.put_policy(&policy).expect("accepted");
     world.advance(seconds(5));
     assert!(
-        states_list(&mut world),
+        rekey_includes_list(&mut world),
         "the offline member lacks the new access list"
     );
     world.member(3).online = true;
-    assert!(states_list(&mut world));
+    assert!(rekey_includes_list(&mut world));
     assert!(
-        !states_list(&mut world),
+        !rekey_includes_list(&mut world),
         "member 3 has acknowledged the new access list"
     );
     let expected = world.member(1).access_list.clone();
@@ -428,6 +433,6 @@ fn only_members_that_may_lack_the_access_list_have_it_repeated() {
     // A new primary only knows how many members acknowledged the last rekey, not which access list
     // each member has.
     world.elect(Some(1));
-    assert!(states_list(&mut world));
-    assert!(!states_list(&mut world));
+    assert!(rekey_includes_list(&mut world));
+    assert!(!rekey_includes_list(&mut world));
 }

@@ -5,29 +5,29 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use keyserver_core::audit::AuditEvent;
-use keyserver_core::server::{AdminAnswer, AdminRequest};
+use keyserver_core::server::{AdminRequest, AdminResponse};
 
 use crate::world::{GROUP, GROUP_ID, World, policy};
 
 /// Exchange type of GSA_REKEY.
-const REKEY: u8 = 41;
+const GSA_REKEY: u8 = 41;
 
-fn say_gone(world: &mut World, registration_id: u64) {
+fn report_departed(world: &mut World, registration_id: u64) {
     let request = AdminRequest::Departed {
         group: GROUP.to_owned(),
         registration_ids: vec![registration_id],
     };
-    assert_eq!(world.admin(request), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(request), Ok(AdminResponse::Done));
 }
 
 /// Returns the number of departed members that know keys that are still in use.
-fn departed(world: &mut World) -> usize {
+fn departed_count(world: &mut World) -> usize {
     let group = world.primary().state().group(GROUP_ID).expect("the group");
-    group.members.departed().len()
+    group.members.departed_leaves().len()
 }
 
 #[test]
-fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
+fn departed_member_is_not_sent_rekeys_or_reported_as_unresponsive() {
     let mut world = World::new(3, 180);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
@@ -35,7 +35,7 @@ fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
     gone.online = false;
     let (address, registration) = (gone.address, gone.registration_id.expect("registered"));
     let generation = world.status().generation;
-    say_gone(&mut world, registration);
+    report_departed(&mut world, registration);
     let status = world.status();
     assert_eq!((status.members, status.generation), (2, generation));
     let left = world.audit.iter().filter(|event| {
@@ -45,8 +45,8 @@ fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
 
     let sent = Rc::new(Cell::new(0));
     let seen = sent.clone();
-    world.loses = Box::new(move |datagram| {
-        if datagram.remote == address && datagram.payload.get(18) == Some(&REKEY) {
+    world.should_drop = Box::new(move |datagram| {
+        if datagram.remote == address && datagram.payload.get(18) == Some(&GSA_REKEY) {
             seen.set(seen.get() + 1);
         }
         false
@@ -54,33 +54,32 @@ fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
     world.advance(Duration::from_secs(60));
     assert!(!world.member(1).rekeys.is_empty());
     assert_eq!(sent.get(), 0);
-    let missed =
-        |event: &AuditEvent| matches!(event, AuditEvent::Delivered { silent, .. } if *silent > 0);
+    let missed = |event: &AuditEvent| matches!(event, AuditEvent::Delivered { unacknowledged: silent, .. } if *silent > 0);
     assert!(!world.audit.iter().any(missed));
 
     // The next KEK rekey excludes the departed member.
-    assert_eq!(departed(&mut world), 1);
+    assert_eq!(departed_count(&mut world), 1);
     let request = AdminRequest::Rekey {
         group: GROUP.to_owned(),
         replace: false,
         key_encryption_key: true,
     };
     world.admin(request).expect("a rekey");
-    assert_eq!(departed(&mut world), 0);
+    assert_eq!(departed_count(&mut world), 0);
 }
 
 #[test]
-fn a_member_that_registered_again_meanwhile_stays() {
+fn departure_of_old_registration_keeps_reregistered_member() {
     let mut world = World::new(1, 181);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     let earlier = world.member(2).registration_id.expect("registered");
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.settle();
     assert_eq!(world.member(2).registrations, 2);
-    say_gone(&mut world, earlier);
+    report_departed(&mut world, earlier);
     assert_eq!(world.status().members, 2);
     let present = world.member(2).registration_id.expect("registered");
-    say_gone(&mut world, present);
+    report_departed(&mut world, present);
     assert_eq!(world.status().members, 1);
 }

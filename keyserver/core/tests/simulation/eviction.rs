@@ -3,12 +3,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crds::identity::{IdentityKind, IdentityPattern};
-use gikev2::responder::Refusal;
-use keyserver_core::audit::RefusalCause;
+use gikev2::responder::RegistrationRejection;
+use keyserver_core::audit::RejectionCause;
 use keyserver_core::server::{AdminError, AdminRequest};
 use keyserver_core::state::command::RekeyReason;
 
-use crate::world::{GROUP, Member, Name, World, policy};
+use crate::world::{CertificateName, GROUP, Member, World, policy};
 
 fn evict(world: &mut World, member: &str) -> Result<(), AdminError> {
     let request = AdminRequest::Evict {
@@ -19,7 +19,7 @@ fn evict(world: &mut World, member: &str) -> Result<(), AdminError> {
 }
 
 #[test]
-fn an_evicted_member_opens_nothing_new_and_the_others_lose_nothing() {
+fn eviction_locks_out_member_without_traffic_loss() {
     let mut world = World::new(3, 40);
     world.put_policy(&policy()).expect("accepted");
     world.join(9);
@@ -30,12 +30,12 @@ fn an_evicted_member_opens_nothing_new_and_the_others_lose_nothing() {
     world.advance(Duration::from_secs(2));
     assert!(world.member(5).excluded);
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     assert!(
         !held.contains(&current),
         "the remaining members should use a key that the evicted member never had"
     );
-    assert!(!world.member(5).opens(now, current));
+    assert!(!world.member(5).can_decrypt(now, current));
     world.advance(Duration::from_secs(60));
     for number in [1, 2, 3, 4, 6, 7, 8, 9] {
         assert_eq!(world.member(number).registrations, 1);
@@ -52,15 +52,18 @@ fn an_evicted_member_stays_out_until_it_is_admitted() {
     world.join(3);
     evict(&mut world, "FQDN:m-2.member.getvpn").expect("evicted");
     world.advance(Duration::from_secs(3));
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.settle();
-    assert_eq!(world.member(2).refusal, Some(Refusal::AuthorizationFailed));
+    assert_eq!(
+        world.member(2).rejection,
+        Some(RegistrationRejection::AuthorizationFailed)
+    );
     let request = AdminRequest::Admit {
         group: GROUP.to_owned(),
         member: "m-2.member.getvpn".to_owned(),
     };
     world.admin(request).expect("admitted");
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.settle();
     assert_eq!(world.member(2).registrations, 2);
     world.expects_traffic = true;
@@ -68,19 +71,22 @@ fn an_evicted_member_stays_out_until_it_is_admitted() {
 }
 
 #[test]
-fn an_evicted_member_does_not_come_back_by_another_name_of_its_certificate() {
+fn evicted_member_cannot_rejoin_under_another_certificate_name() {
     let mut world = World::new(1, 47);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     evict(&mut world, "m-2.member.getvpn").expect("evicted");
     world.advance(Duration::from_secs(3));
-    assert_eq!(world.decides(1, Name::Subject), Ok(()));
-    let decision = world.decides(2, Name::Subject);
-    assert_eq!(decision, Err(RefusalCause::Evicted));
+    assert_eq!(
+        world.authorise_with_certificate(1, CertificateName::Subject),
+        Ok(())
+    );
+    let decision = world.authorise_with_certificate(2, CertificateName::Subject);
+    assert_eq!(decision, Err(RejectionCause::Evicted));
 }
 
 #[test]
-fn one_after_the_other_can_be_evicted_to_the_last() {
+fn all_members_can_be_evicted_in_sequence() {
     let mut world = World::new(1, 42);
     world.put_policy(&policy()).expect("accepted");
     world.join(6);
@@ -98,13 +104,13 @@ fn one_after_the_other_can_be_evicted_to_the_last() {
             .is_empty()
     );
     world.expects_traffic = false;
-    world.add(crate::world::Member::new(7), 0);
+    world.add_member(crate::world::Member::new(7), 0);
     world.settle();
     assert_eq!(world.member(7).registrations, 1);
 }
 
 #[test]
-fn the_message_that_excludes_carries_no_traffic_key() {
+fn exclusion_rekey_carries_no_traffic_keys() {
     let mut world = World::new(1, 43);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
@@ -123,15 +129,15 @@ fn the_message_that_excludes_carries_no_traffic_key() {
 }
 
 #[test]
-fn a_member_that_left_cannot_follow_the_next_key_encryption_key() {
+fn removed_member_cannot_obtain_next_kek() {
     let mut world = World::new(1, 44);
     world.put_policy(&policy()).expect("accepted");
     world.join(4);
     // Drop member 4's acknowledgements, so that it is removed while it still receives datagrams.
     let dead = world.member(4).address;
-    world.loses = Box::new(move |datagram| datagram.local == dead);
+    world.should_drop = Box::new(move |datagram| datagram.local == dead);
     world.advance(Duration::from_secs(80));
-    world.loses = Box::new(|_| false);
+    world.should_drop = Box::new(|_| false);
     assert_eq!(world.primary().members(GROUP).expect("the group").len(), 3);
     let request = AdminRequest::Rekey {
         group: GROUP.to_owned(),
@@ -141,18 +147,20 @@ fn a_member_that_left_cannot_follow_the_next_key_encryption_key() {
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(2));
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
-    assert!(world.member(2).opens(now, current) && !world.member(4).opens(now, current));
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
+    assert!(
+        world.member(2).can_decrypt(now, current) && !world.member(4).can_decrypt(now, current)
+    );
 }
 
 #[test]
-fn who_registers_again_while_it_is_being_evicted_is_out_all_the_same() {
+fn member_that_reregisters_during_eviction_is_still_evicted() {
     let mut world = World::new(1, 46);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     // Hold back the planned eviction, so that it is committed after the new registration.
-    world.commits = 0;
-    world.ask(
+    world.commit_budget = 0;
+    world.submit_admin(
         0,
         AdminRequest::Evict {
             group: GROUP.to_owned(),
@@ -160,8 +168,8 @@ fn who_registers_again_while_it_is_being_evicted_is_out_all_the_same() {
         },
     );
     world.settle();
-    world.commits = usize::MAX;
-    world.register_again(3, 0);
+    world.commit_budget = usize::MAX;
+    world.reregister(3, 0);
     world.settle();
     assert_eq!(world.member(3).registrations, 2);
     world.advance(Duration::from_secs(5));
@@ -170,7 +178,7 @@ fn who_registers_again_while_it_is_being_evicted_is_out_all_the_same() {
 }
 
 #[test]
-fn an_eviction_of_nobody_is_refused() {
+fn rejects_eviction_of_unknown_member() {
     let mut world = World::new(1, 45);
     world.put_policy(&policy()).expect("accepted");
     world.join(1);
@@ -181,7 +189,7 @@ fn an_eviction_of_nobody_is_refused() {
 }
 
 #[test]
-fn who_is_not_registered_can_be_evicted_and_does_not_come_in() {
+fn evicting_unregistered_identity_blocks_its_registration() {
     let mut world = World::new(3, 48);
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -200,11 +208,17 @@ fn who_is_not_registered_can_be_evicted_and_does_not_come_in() {
         "a repeated eviction should not cause another rekey"
     );
     world.expects_traffic = false;
-    world.add(Member::new(3), 0);
+    world.add_member(Member::new(3), 0);
     world.settle();
     assert_eq!(world.member(3).registrations, 0);
-    assert_eq!(world.member(3).refusal, Some(Refusal::AuthorizationFailed));
-    let evicted = world.primary().evicted(GROUP).expect("the group");
+    assert_eq!(
+        world.member(3).rejection,
+        Some(RegistrationRejection::AuthorizationFailed)
+    );
+    let evicted = world
+        .primary()
+        .evicted_identities(GROUP)
+        .expect("the group");
     assert_eq!(evicted.len(), 1);
     assert_eq!(evicted[0].exact, "FQDN:m-3.member.getvpn");
     let request = AdminRequest::Admit {
@@ -212,7 +226,7 @@ fn who_is_not_registered_can_be_evicted_and_does_not_come_in() {
         member: evicted[0].exact.clone(),
     };
     world.admin(request).expect("admitted");
-    world.register_again(3, 0);
+    world.reregister(3, 0);
     world.settle();
     assert_eq!(world.member(3).registrations, 1);
     assert_eq!(world.status().members, 3);
@@ -221,7 +235,7 @@ fn who_is_not_registered_can_be_evicted_and_does_not_come_in() {
 #[test]
 fn an_eviction_waits_for_the_first_keys_of_a_group() {
     let mut world = World::new(1, 49);
-    world.makes_signing_keys = false;
+    world.generates_signing_keys = false;
     world.put_policy(&policy()).expect("accepted");
     let now = world.now;
     let request = AdminRequest::Evict {
@@ -229,12 +243,12 @@ fn an_eviction_waits_for_the_first_keys_of_a_group() {
         member: "FQDN:m-1.member.getvpn".to_owned(),
     };
     let leader = &mut world.nodes[0].server;
-    let asked = leader.handle_admin(now, request, &mut world.entropy);
-    asked.expect("the eviction is queued until the group has keys");
-    world.makes_signing_keys = true;
+    let result = leader.handle_admin(now, request, &mut world.entropy);
+    result.expect("the eviction is queued until the group has keys");
+    world.generates_signing_keys = true;
     world.advance(Duration::from_secs(125));
-    world.add(Member::new(1), 0);
-    world.add(Member::new(2), 0);
+    world.add_member(Member::new(1), 0);
+    world.add_member(Member::new(2), 0);
     world.settle();
     assert_eq!(world.member(1).registrations, 0);
     assert_eq!(world.member(2).registrations, 1);
@@ -242,26 +256,26 @@ fn an_eviction_waits_for_the_first_keys_of_a_group() {
 
 /// Admits member 2 late, optionally after replacing all keys. Returns how many earlier traffic keys
 /// the member holds, and whether it holds the earlier Rekey SA.
-fn admitted_later(keys_change_first: bool) -> (usize, bool) {
+fn old_keys_held_by_late_joiner(keys_change_first: bool) -> (usize, bool) {
     let mut world = World::new(1, 170);
     let mut policy = policy();
     // Use a long lifetime, so that no key expires during the test.
     policy.security_associations[0].lifetime_ms = 3_600_000;
-    let named = |value: &str| IdentityPattern {
+    let fqdn_pattern = |value: &str| IdentityPattern {
         kind: IdentityKind::Fqdn,
         value: value.to_owned(),
     };
-    policy.authorization.identities = vec![named("m-1.*")];
+    policy.authorization.identities = vec![fqdn_pattern("m-1.*")];
     world.put_policy(&policy).expect("accepted");
-    world.add(Member::new(1), 0);
-    world.add(Member::new(2), 0);
+    world.add_member(Member::new(1), 0);
+    world.add_member(Member::new(2), 0);
     world.settle();
     assert_eq!(world.member(1).registrations, 1);
     assert_eq!(world.member(2).registrations, 0, "not authorised yet");
     let earlier: Vec<_> = world.member(1).keys.keys().copied().collect();
     let rekeys: Rc<RefCell<Vec<Vec<u8>>>> = Rc::default();
     let seen = rekeys.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         if datagram.payload[18] == 41 {
             seen.borrow_mut().push(datagram.payload.clone());
         }
@@ -278,44 +292,44 @@ fn admitted_later(keys_change_first: bool) -> (usize, bool) {
         world.advance(Duration::from_secs(5));
     }
     let earlier_rekeys = rekeys.borrow().clone();
-    policy.authorization.identities = vec![named("m-*")];
+    policy.authorization.identities = vec![fqdn_pattern("m-*")];
     world.put_policy(&policy).expect("accepted");
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.settle();
     assert_eq!(world.member(2).registrations, 1);
     let now = world.now;
     let spi = world
         .member(1)
-        .outbound(now, 1)
+        .outbound_spi(now, 1)
         .expect("a key to send with");
     assert!(
-        world.member(2).opens(now, spi),
+        world.member(2).can_decrypt(now, spi),
         "member 2 should decrypt current traffic"
     );
     let held = earlier
         .iter()
-        .filter(|spi| world.member(2).opens(now, **spi))
+        .filter(|spi| world.member(2).can_decrypt(now, **spi))
         .count();
     let receiver = world.member(2).receiver.as_ref().expect("a Rekey SA");
-    let follows = match earlier_rekeys.first() {
-        Some(first) => receiver.owns(first),
+    let has_old_rekey_sa = match earlier_rekeys.first() {
+        Some(first) => receiver.matches_message(first),
         None => true,
     };
-    (held, follows)
+    (held, has_old_rekey_sa)
 }
 
 #[test]
-fn who_is_admitted_after_a_change_of_all_keys_reads_nothing_from_before() {
-    assert_eq!(admitted_later(true), (0, false));
-    let (held, follows) = admitted_later(false);
+fn replacing_all_keys_before_admission_gives_backward_secrecy() {
+    assert_eq!(old_keys_held_by_late_joiner(true), (0, false));
+    let (held, has_old_rekey_sa) = old_keys_held_by_late_joiner(false);
     assert!(
-        held > 0 && follows,
+        held > 0 && has_old_rekey_sa,
         "without a key change, the new member should hold the old keys"
     );
 }
 
 #[test]
-fn several_members_are_excluded_with_as_many_rekeys_as_one() {
+fn batch_eviction_takes_only_two_rekeys() {
     let mut world = World::new(3, 47);
     world.put_policy(&policy()).expect("accepted");
     world.join(9);
@@ -335,9 +349,13 @@ fn several_members_are_excluded_with_as_many_rekeys_as_one() {
     assert_eq!(world.status().generation, before + 2);
     assert_eq!(world.status().members, 6);
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     for number in 1..=9 {
         let stays = ![2, 5, 9].contains(&number);
-        assert_eq!(world.member(number).opens(now, current), stays, "{number}");
+        assert_eq!(
+            world.member(number).can_decrypt(now, current),
+            stays,
+            "{number}"
+        );
     }
 }

@@ -6,7 +6,7 @@ use keyserver_core::server::{AdminError, AdminRequest};
 use crate::world::{GROUP, Member, World, policy};
 
 #[test]
-fn when_the_primary_dies_the_next_one_goes_on_and_nobody_registers_again() {
+fn failover_needs_no_reregistration() {
     let mut world = World::new(3, 50);
     world.put_policy(&policy()).expect("accepted");
     world.join(6);
@@ -29,27 +29,27 @@ fn when_the_primary_dies_the_next_one_goes_on_and_nobody_registers_again() {
 }
 
 #[test]
-fn a_key_server_that_comes_back_registers_members_although_only_another_one_is_busy() {
+fn restarted_key_server_registers_members_while_primary_is_idle() {
     let mut world = World::new(3, 54);
     world.put_policy(&policy()).expect("accepted");
     world.kill(1);
     world.restart(1);
     for number in 1..=10 {
-        world.add(Member::new(number), if number == 3 { 1 } else { 2 });
+        world.add_member(Member::new(number), if number == 3 { 1 } else { 2 });
         world.advance(Duration::from_secs(1));
     }
     assert_eq!(world.member(3).registrations, 1);
 }
 
 #[test]
-fn a_new_primary_sends_the_same_octets_to_those_that_did_not_acknowledge() {
+fn new_primary_retransmits_identical_rekey_bytes() {
     let mut world = World::new(2, 51);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     world.advance(Duration::from_secs(5));
     // The first primary reaches only one member.
     let reached = world.member(1).address;
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         datagram.payload.get(18) == Some(&41) && datagram.remote != reached
     });
     let request = AdminRequest::Rekey {
@@ -63,7 +63,7 @@ fn a_new_primary_sends_the_same_octets_to_those_that_did_not_acknowledge() {
     world.kill(0);
     let seen = std::rc::Rc::new(std::cell::RefCell::new(BTreeMap::new()));
     let log = seen.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         if datagram.payload.get(18) == Some(&41) {
             let id = datagram.payload[..24].to_vec();
             let known = log
@@ -87,7 +87,7 @@ fn a_new_primary_sends_the_same_octets_to_those_that_did_not_acknowledge() {
 }
 
 #[test]
-fn an_eviction_half_done_is_finished_by_the_next_primary() {
+fn new_primary_completes_partial_eviction() {
     let mut world = World::new(2, 52);
     world.put_policy(&policy()).expect("accepted");
     world.join(4);
@@ -98,43 +98,45 @@ fn an_eviction_half_done_is_finished_by_the_next_primary() {
         member: "m-4.member.getvpn".to_owned(),
     };
     // Only the exclusion rekey is committed, and no datagram reaches any member.
-    world.loses = Box::new(|_| true);
-    world.ask(0, request);
+    world.should_drop = Box::new(|_| true);
+    world.submit_admin(0, request);
     world.settle();
     world.kill(0);
-    world.loses = Box::new(|_| false);
+    world.should_drop = Box::new(|_| false);
     world.elect(Some(1));
     // Mark the evicted member by hand, because it was never notified. The other members no longer
     // exchange traffic with it.
     world.member(4).excluded = true;
     world.advance(Duration::from_secs(2));
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
-    assert!(world.member(2).opens(now, current) && !world.member(4).opens(now, current));
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
+    assert!(
+        world.member(2).can_decrypt(now, current) && !world.member(4).can_decrypt(now, current)
+    );
 }
 
 #[test]
-fn what_a_primary_could_not_commit_is_not_done_when_it_is_back() {
+fn former_primary_drops_uncommitted_admin_request() {
     let mut world = World::new(3, 54);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     world.expects_traffic = true;
     let group = GROUP.to_owned();
-    world.commits = 0;
+    world.commit_budget = 0;
     let (now, request) = (world.now, AdminRequest::DeleteGroup { group });
-    let asked = world.nodes[0]
+    let ticket = world.nodes[0]
         .server
         .handle_admin(now, request, &mut world.entropy)
         .expect("node 0 is the primary");
     world.settle();
     assert_eq!(world.nodes[0].server.poll_admin(), None);
-    world.commits = usize::MAX;
+    world.commit_budget = usize::MAX;
     world.elect(Some(1));
     // The former primary cannot know whether the change was committed, so the administrator must
     // check.
     assert_eq!(
         world.nodes[0].server.poll_admin(),
-        Some((asked, Err(AdminError::Undecided)))
+        Some((ticket, Err(AdminError::OutcomeUnknown)))
     );
     world.advance(Duration::from_secs(30));
     assert_eq!(
@@ -145,15 +147,15 @@ fn what_a_primary_could_not_commit_is_not_done_when_it_is_back() {
 }
 
 #[test]
-fn two_that_both_think_they_lead_never_use_anything_twice() {
+fn split_brain_never_reuses_keys_or_ids() {
     let mut world = World::new(2, 53);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     // Make both key servers primary and let both proposals reach the log.
     for node in 0..2 {
-        world.tell_primary(node);
+        world.force_primary(node);
         let group = GROUP.to_owned();
-        world.ask(
+        world.submit_admin(
             node,
             AdminRequest::Rekey {
                 group,

@@ -13,15 +13,15 @@ use keyserver_core::state::command::{Action, Command};
 use crate::world::{GROUP, Member, World, multicast, policy};
 
 /// Exchange type of GSA_REKEY.
-const REKEY: u8 = 41;
-const WHOLE: u8 = 46;
-const FRAGMENT: u8 = 53;
+const GSA_REKEY: u8 = 41;
+const PAYLOAD_ENCRYPTED: u8 = 46;
+const PAYLOAD_ENCRYPTED_FRAGMENT: u8 = 53;
 
 /// Fragment size of the simulated key servers, in bytes.
 const FRAGMENT_SIZE: usize = 1_200;
 
 /// Returns a policy whose rekeys do not fit in one fragment.
-fn long(transport: RekeyTransport) -> GroupPolicy {
+fn large_policy(transport: RekeyTransport) -> GroupPolicy {
     let mut policy = policy();
     policy.rekey.transport = transport;
     let first = policy.security_associations[0].clone();
@@ -45,23 +45,23 @@ fn transports() -> [RekeyTransport; 2] {
 
 /// Registers three members. The last member negotiates IKE fragmentation only if `fragmentation` is
 /// set.
-fn members(world: &mut World, fragmentation: bool) {
+fn register_members(world: &mut World, fragmentation: bool) {
     for number in 1..=3 {
         let mut member = Member::new(number);
         member.fragmentation = fragmentation || number < 3;
-        world.add(member, 0);
+        world.add_member(member, 0);
     }
     world.settle();
 }
 
 /// Starts recording the payload type and length of every rekey datagram.
-fn watch(world: &mut World) -> Rc<RefCell<Vec<(u8, usize)>>> {
+fn capture_rekeys(world: &mut World) -> Rc<RefCell<Vec<(u8, usize)>>> {
     let sent: Rc<RefCell<Vec<(u8, usize)>>> = Rc::default();
     let seen = sent.clone();
-    world.loses = Box::new(move |datagram| {
-        let octets = &datagram.payload;
-        if octets[18] == REKEY {
-            seen.borrow_mut().push((octets[16], octets.len()));
+    world.should_drop = Box::new(move |datagram| {
+        let bytes = &datagram.payload;
+        if bytes[18] == GSA_REKEY {
+            seen.borrow_mut().push((bytes[16], bytes.len()));
         }
         false
     });
@@ -79,26 +79,28 @@ fn rekey(world: &mut World) {
 }
 
 #[test]
-fn a_rekey_is_cut_only_when_every_member_negotiated_fragmentation() {
+fn rekey_is_fragmented_only_if_all_members_support_it() {
     for transport in transports() {
         for fragmentation in [true, false] {
             let mut world = World::new(1, 160);
             world
-                .put_policy(&long(transport.clone()))
+                .put_policy(&large_policy(transport.clone()))
                 .expect("accepted");
-            members(&mut world, fragmentation);
-            let sent = watch(&mut world);
+            register_members(&mut world, fragmentation);
+            let sent = capture_rekeys(&mut world);
             rekey(&mut world);
             let sent = sent.borrow();
             assert!(sent.len() > 1);
             if fragmentation {
-                let cut =
-                    |(kind, length): &(u8, usize)| *kind == FRAGMENT && *length <= FRAGMENT_SIZE;
-                assert!(sent.iter().all(cut), "{sent:?}");
+                let is_fragment = |(kind, length): &(u8, usize)| {
+                    *kind == PAYLOAD_ENCRYPTED_FRAGMENT && *length <= FRAGMENT_SIZE
+                };
+                assert!(sent.iter().all(is_fragment), "{sent:?}");
             } else {
-                let whole =
-                    |(kind, length): &(u8, usize)| *kind == WHOLE && *length > FRAGMENT_SIZE;
-                assert!(sent.iter().all(whole), "{sent:?}");
+                let is_unfragmented = |(kind, length): &(u8, usize)| {
+                    *kind == PAYLOAD_ENCRYPTED && *length > FRAGMENT_SIZE
+                };
+                assert!(sent.iter().all(is_unfragmented), "{sent:?}");
             }
             for number in 1..=3 {
                 assert_eq!(world.member(number).rekeys.len(), 1, "{transport:?}");
@@ -109,48 +111,57 @@ fn a_rekey_is_cut_only_when_every_member_negotiated_fragmentation() {
 }
 
 #[test]
-fn once_the_last_member_without_fragmentation_is_gone_rekeys_are_cut_again() {
+fn fragmentation_resumes_after_last_member_without_support_leaves() {
     let mut world = World::new(1, 161);
     world
-        .put_policy(&long(RekeyTransport::Unicast))
+        .put_policy(&large_policy(RekeyTransport::Unicast))
         .expect("accepted");
-    members(&mut world, false);
+    register_members(&mut world, false);
     let request = AdminRequest::Evict {
         group: GROUP.to_owned(),
         member: "FQDN:m-3.member.getvpn".to_owned(),
     };
     world.admin(request).expect("an eviction");
     world.advance(Duration::from_secs(10));
-    let sent = watch(&mut world);
+    let sent = capture_rekeys(&mut world);
     rekey(&mut world);
     assert!(!sent.borrow().is_empty());
-    assert!(sent.borrow().iter().all(|(kind, _)| *kind == FRAGMENT));
+    assert!(
+        sent.borrow()
+            .iter()
+            .all(|(kind, _)| *kind == PAYLOAD_ENCRYPTED_FRAGMENT)
+    );
 }
 
 /// A member without fragmentation support registers between the planning and the commit of a
 /// fragmented rekey.
 #[test]
-fn a_cut_rekey_that_is_committed_too_late_is_planned_again() {
+fn fragmented_rekey_is_superseded_if_member_without_support_joins() {
     let mut world = World::new(1, 162);
     world
-        .put_policy(&long(RekeyTransport::Unicast))
+        .put_policy(&large_policy(RekeyTransport::Unicast))
         .expect("accepted");
-    members(&mut world, true);
+    register_members(&mut world, true);
     rekey(&mut world);
-    let cut = world.rekeys().pop().expect("a rekey");
-    assert!(cut.message.as_ref().is_some_and(|message| message.is_cut()));
+    let fragmented = world.rekeys().pop().expect("a rekey");
+    assert!(
+        fragmented
+            .message
+            .as_ref()
+            .is_some_and(|message| message.is_fragmented())
+    );
     let mut late = Member::new(4);
     late.fragmentation = false;
-    world.add(late, 0);
+    world.add_member(late, 0);
     world.settle();
     // Update the rekey's preconditions as if it had just been planned.
     let state = world.primary().state().clone();
     let group = state.group(crate::world::GROUP_ID).expect("the group");
-    let mut again = cut;
-    again.expected.generation = group.generation;
-    again.expected.spis_allocated = state.spis().allocated();
+    let mut replayed = fragmented;
+    replayed.expected.generation = group.generation;
+    replayed.expected.spis_allocated = state.spis().allocated();
     let sa = group.rekey_sa.as_ref().expect("keys");
-    if let Some(message) = &mut again.message {
+    if let Some(message) = &mut replayed.message {
         (message.spi, message.message_id) = (sa.spi, sa.next_message_id);
     }
     let command = Command {
@@ -158,7 +169,7 @@ fn a_cut_rekey_that_is_committed_too_late_is_planned_again() {
         time: state.time(),
         unix_ms: world.unix_ms(),
         proposer: "ks-0".to_owned(),
-        action: Action::Rekey(Box::new(again)),
+        action: Action::Rekey(Box::new(replayed)),
     };
     assert_eq!(world.commit(&command), Outcome::Superseded);
 }

@@ -7,7 +7,7 @@ use crds::policy::{AntiReplay, Encapsulation, GdoiPolicy, GroupPolicy, Signature
 use gdoi::initiator::InitiatorError;
 use gdoi::wire::NotifyType;
 use gikev2::wire::Spi;
-use keyserver_core::audit::RefusalCause;
+use keyserver_core::audit::RejectionCause;
 use keyserver_core::log_time::LogTime;
 use keyserver_core::server::AdminRequest;
 use keyserver_core::state::command::{Action, Command, CommandKey};
@@ -42,7 +42,7 @@ pub(crate) fn world(seed: u64, policy: &GroupPolicy, members: u8, routers: u8) -
 /// same key material for each shared SPI.
 fn assert_same_keys(world: &mut World) {
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     for router in world.routers.values() {
         assert!(router.keys.contains_key(&current), "{}", router.address);
         for (spi, (key, _)) in &router.keys {
@@ -67,7 +67,7 @@ pub(crate) fn evict(world: &mut World, member: &str) {
 }
 
 #[test]
-fn routers_get_the_same_keys_as_the_others_and_sender_ids_of_their_own() {
+fn routers_get_shared_keys_and_unique_sender_ids() {
     let mut world = world(200, &policy(), 3, 3);
     assert!(
         world
@@ -93,12 +93,12 @@ fn routers_get_the_same_keys_as_the_others_and_sender_ids_of_their_own() {
 }
 
 #[test]
-fn a_group_that_does_not_say_so_admits_no_router() {
+fn group_without_gdoi_rejects_routers() {
     let mut policy = policy();
     policy.registration.gdoi = None;
     let mut world = world(201, &policy, 1, 1);
     assert_eq!(
-        world.router(1).refusal,
+        world.router(1).rejection,
         None,
         "the key server should ignore GDOI while no group enables it"
     );
@@ -109,13 +109,13 @@ fn a_group_that_does_not_say_so_admits_no_router() {
     world.add_router(Router::new(2), 0);
     world.settle();
     let refused = Some(NotifyType::NO_PROPOSAL_CHOSEN);
-    assert_eq!(world.router(2).refusal, refused);
+    assert_eq!(world.router(2).rejection, refused);
     assert_eq!(world.status().members, 1);
     assert_eq!(world.status().gdoi, None);
 }
 
 #[test]
-fn the_limit_of_registrations_under_way_holds_for_routers_too() {
+fn concurrent_registration_limit_applies_to_routers() {
     let mut policy = policy();
     policy.registration.request_limit = 2;
     let mut world = world(206, &policy, 0, 0);
@@ -140,22 +140,22 @@ fn the_limit_of_registrations_under_way_holds_for_routers_too() {
 }
 
 #[test]
-fn a_group_that_is_not_named_by_its_number_is_refused_with_the_reason() {
+fn rejects_router_with_non_numeric_group_id() {
     let mut world = world(207, &policy(), 0, 0);
     let mut router = Router::new(1);
     router.group = gikev2::wire::Identification::key_id(b"voice");
     world.add_router(router, 0);
     world.settle();
     let refused = Some(NotifyType::INVALID_ID_INFORMATION);
-    assert_eq!(world.router(1).refusal, refused);
+    assert_eq!(world.router(1).rejection, refused);
     assert_eq!(
-        world.last_refusal(),
-        Some(("KeyID:voice", RefusalCause::GroupName))
+        world.last_rejection(),
+        Some(("KeyID:voice", RejectionCause::NonNumericGroupId))
     );
 }
 
 #[test]
-fn routers_follow_every_rekey_through_fail_overs_and_acknowledge() {
+fn routers_acknowledge_all_rekeys_across_failovers() {
     for transport in [policy().rekey.transport, multicast()] {
         let mut policy = policy();
         policy.rekey.transport = transport;
@@ -172,12 +172,8 @@ fn routers_follow_every_rekey_through_fail_overs_and_acknowledge() {
         for router in world.routers.values() {
             assert_eq!(router.registrations, 1);
             assert!(router.rekeys.len() > 6, "{:?}", router.rekeys);
-            assert_eq!(router.foreign, 0);
-            assert!(
-                router.refused_rekeys.is_empty(),
-                "{:?}",
-                router.refused_rekeys
-            );
+            assert_eq!(router.gikev2_messages, 0);
+            assert!(router.rekey_errors.is_empty(), "{:?}", router.rekey_errors);
         }
         let rows = world.primary().members(GROUP).expect("the group");
         assert!(rows.iter().all(|row| row.missed_rekeys == 0), "{rows:?}");
@@ -185,14 +181,14 @@ fn routers_follow_every_rekey_through_fail_overs_and_acknowledge() {
 }
 
 #[test]
-fn an_evicted_router_reads_nothing_more_and_the_others_come_back() {
+fn evicted_router_is_locked_out_and_other_routers_reregister() {
     let mut world = world(203, &policy(), 2, 3);
-    world.router(2).comes_back = false;
+    world.router(2).auto_reregister = false;
     let held: BTreeSet<Spi> = world.router(2).keys.keys().copied().collect();
     evict(&mut world, "Address:10.99.2.1");
     world.advance(Duration::from_secs(5));
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     assert!(!held.contains(&current));
     assert!(world.router(2).keys.keys().all(|spi| held.contains(spi)));
     for number in [1, 3] {
@@ -203,11 +199,11 @@ fn an_evicted_router_reads_nothing_more_and_the_others_come_back() {
     world.register_router(2, 0);
     world.settle();
     let refused = Some(NotifyType::AUTHENTICATION_FAILED);
-    assert_eq!(world.router(2).refusal, refused);
+    assert_eq!(world.router(2).rejection, refused);
 }
 
 #[test]
-fn routers_go_on_when_another_member_is_evicted_or_the_signing_key_changes() {
+fn routers_stay_registered_through_member_eviction_and_signing_key_rotation() {
     let mut world = world(204, &policy(), 3, 2);
     evict(&mut world, "m-3.member.getvpn");
     world.advance(Duration::from_secs(5));
@@ -236,14 +232,14 @@ fn routers_go_on_when_another_member_is_evicted_or_the_signing_key_changes() {
 }
 
 #[test]
-fn a_router_that_came_back_by_g_ikev2_reads_nothing_more_once_it_is_evicted() {
+fn evicting_router_that_switched_to_gikev2_revokes_gdoi_kek() {
     let mut policy = policy();
     policy.rekey.transport = multicast();
     let mut world = world(208, &policy, 1, 2);
-    world.router(2).comes_back = false;
+    world.router(2).auto_reregister = false;
     let mut member = crate::world::Member::new(2);
     member.identity = gikev2::wire::Identification::address(world.router(2).ip());
-    world.add(member, 0);
+    world.add_member(member, 0);
     world.settle();
     assert_eq!(
         world
@@ -256,16 +252,16 @@ fn a_router_that_came_back_by_g_ikev2_reads_nothing_more_once_it_is_evicted() {
     evict(&mut world, "Address:10.99.2.1");
     world.advance(Duration::from_secs(5));
     let now = world.now;
-    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    let current = world.member(1).outbound_spi(now, 1).expect("a usable key");
     assert!(world.router(1).keys.contains_key(&current));
     assert!(!world.router(2).keys.contains_key(&current));
 }
 
 #[test]
-fn no_router_keeps_a_key_when_sender_ids_begin_again() {
+fn new_epoch_deletes_all_router_keys() {
     let mut policy = policy();
     let mut world = world(209, &policy, 1, 1);
-    world.router(1).comes_back = false;
+    world.router(1).auto_reregister = false;
     policy.sender_id_bits = 16;
     world.put_policy(&policy).expect("accepted");
     world.advance(Duration::from_secs(4));
@@ -273,7 +269,7 @@ fn no_router_keeps_a_key_when_sender_ids_begin_again() {
 }
 
 #[test]
-fn routers_can_be_admitted_and_shut_out_later() {
+fn gdoi_can_be_enabled_and_disabled_on_live_group() {
     let mut without = policy();
     without.registration.gdoi = None;
     let mut world = world(205, &without, 2, 0);
@@ -291,13 +287,13 @@ fn routers_can_be_admitted_and_shut_out_later() {
     );
     world.advance(Duration::from_secs(60));
     let failure = world.router(1).failure.as_ref();
-    assert!(matches!(failure, Some(InitiatorError::NoAnswer { .. })));
+    assert!(matches!(failure, Some(InitiatorError::NoResponse { .. })));
     assert_eq!(world.status().members, 2);
     assert!(world.members.values().all(|it| it.registrations == 1));
 }
 
 #[test]
-fn a_command_is_the_same_as_before_but_for_what_it_says_about_gdoi() {
+fn gdoi_settings_are_encoded_as_command_suffix() {
     let command = |policy: GroupPolicy| Command {
         key: CommandKey([1; 16]),
         time: LogTime::from_millis(1),
@@ -305,15 +301,15 @@ fn a_command_is_the_same_as_before_but_for_what_it_says_about_gdoi() {
         proposer: "ks-0".to_owned(),
         action: Action::PutGroup(Box::new(policy)),
     };
-    let mut without = policy();
-    without.registration.gdoi = None;
-    let (with, without) = (command(policy()), command(without));
-    let octets = |command: &Command| command.encode().expect("a command");
-    assert!(octets(&with).starts_with(&octets(&without)));
-    assert_ne!(octets(&with), octets(&without));
-    for command in [with, without] {
+    let mut without_gdoi = policy();
+    without_gdoi.registration.gdoi = None;
+    let (with_gdoi, without_gdoi) = (command(policy()), command(without_gdoi));
+    let encode = |command: &Command| command.encode().expect("a command");
+    assert!(encode(&with_gdoi).starts_with(&encode(&without_gdoi)));
+    assert_ne!(encode(&with_gdoi), encode(&without_gdoi));
+    for command in [with_gdoi, without_gdoi] {
         assert_eq!(
-            Command::decode(&octets(&command)).expect("a command"),
+            Command::decode(&encode(&command)).expect("a command"),
             command
         );
     }

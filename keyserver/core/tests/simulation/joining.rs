@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use crds::identity::{IdentityKind, IdentityPattern};
 use crds::policy::{AntiReplay, EspEncryption, GroupPolicy};
-use gikev2::initiator::Refusal;
+use gikev2::initiator::RegistrationRejection;
 use gikev2::wire::{AccessAction, IdType, Identification};
-use keyserver_core::audit::{AuditEvent, RefusalCause};
+use keyserver_core::audit::{AuditEvent, RejectionCause};
 
-use crate::world::{GROUP, Member, UNIX_MS, World, multicast, policy};
+use crate::world::{GROUP, Member, START_UNIX_MS, World, multicast, policy};
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
 /// Returns a policy with a second SA for IPv6 and no pre-staged keys.
-fn two_associations() -> GroupPolicy {
+fn policy_with_two_sas() -> GroupPolicy {
     let mut policy = policy();
     policy.prestaged_keys = 0;
     policy.security_associations[0].lifetime_ms = 900_000;
@@ -31,7 +31,7 @@ fn two_associations() -> GroupPolicy {
 
 // GET VPN row 25
 #[test]
-fn who_joins_a_second_after_a_change_of_policy_gets_the_new_one_and_talks_to_all() {
+fn member_joining_right_after_policy_change_gets_new_policy() {
     let mut world = World::new(1, 100);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -40,14 +40,14 @@ fn who_joins_a_second_after_a_change_of_policy_gets_the_new_one_and_talks_to_all
     policy.security_associations[0].encryption = EspEncryption::Aes128Gcm;
     world.put_policy(&policy).expect("accepted");
     world.advance(seconds(1));
-    world.add(Member::new(3), 0);
+    world.add_member(Member::new(3), 0);
     world.settle();
     assert_eq!(world.member(3).associations(), [2], "the new association");
     assert_eq!(world.member(1).associations(), [2]);
     world.advance(Duration::from_millis(200));
     let now = world.now;
-    let spi = world.member(3).outbound(now, 2).expect("a key");
-    assert_eq!(world.member(1).outbound(now, 2), Some(spi));
+    let spi = world.member(3).outbound_spi(now, 2).expect("a key");
+    assert_eq!(world.member(1).outbound_spi(now, 2), Some(spi));
     assert_eq!(world.member(3).keys[&spi].material.len(), 20);
     world.expects_traffic = true;
     world.advance(seconds(60));
@@ -55,11 +55,11 @@ fn who_joins_a_second_after_a_change_of_policy_gets_the_new_one_and_talks_to_all
 
 // GET VPN row 26
 #[test]
-fn the_table_of_members_says_who_where_with_whom_and_since_when() {
+fn member_table_lists_identity_address_key_server_and_time() {
     let mut world = World::new(3, 101);
     world.put_policy(&policy()).expect("accepted");
     for number in 1..=3 {
-        world.add(Member::new(number), usize::from(number) - 1);
+        world.add_member(Member::new(number), usize::from(number) - 1);
         world.advance(seconds(2));
     }
     let rows = world.primary().members(GROUP).expect("the group");
@@ -68,7 +68,7 @@ fn the_table_of_members_says_who_where_with_whom_and_since_when() {
         assert_eq!(row.identity, format!("FQDN:m-{number}.member.getvpn"));
         assert_eq!(row.address, Member::new(number).address);
         assert_eq!(row.key_server, format!("ks-{}", number - 1));
-        let since = row.registered_unix_ms - UNIX_MS;
+        let since = row.registered_unix_ms - START_UNIX_MS;
         let expected = u64::from(number - 1) * 2_000;
         assert!(since.abs_diff(expected) < 500, "{since} for {number}");
     }
@@ -88,7 +88,7 @@ fn rekeys_reach_members_whose_ike_sa_is_long_gone() {
     world.expects_traffic = true;
     let exchanges = std::rc::Rc::new(std::cell::Cell::new(0));
     let seen = exchanges.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         // Every exchange type other than a rekey (41) or its acknowledgement (240) belongs to an
         // IKE SA.
         if !matches!(datagram.payload.get(18), Some(&(41 | 240))) {
@@ -106,22 +106,25 @@ fn rekeys_reach_members_whose_ike_sa_is_long_gone() {
 
 // GET VPN row 28
 #[test]
-fn all_members_hold_one_key_for_each_association_and_one_for_rekeys() {
+fn members_share_one_tek_per_sa_and_one_kek() {
     let mut world = World::new(3, 103);
-    world.put_policy(&two_associations()).expect("accepted");
+    world.put_policy(&policy_with_two_sas()).expect("accepted");
     world.join(5);
     let now = world.now;
     let rekey_sa = |world: &mut World, number| {
         let receiver = world.member(number).receiver.as_ref().expect("registered");
-        receiver.current().expect("a Rekey SA")
+        receiver.active_spi().expect("a Rekey SA")
     };
     let first = rekey_sa(&mut world, 1);
     for association in [1, 2] {
-        let spi = world.member(1).outbound(now, association).expect("a key");
+        let spi = world
+            .member(1)
+            .outbound_spi(now, association)
+            .expect("a key");
         let material = world.member(1).keys[&spi].material.clone();
         for number in 1..=5 {
             let member = world.member(number);
-            assert_eq!(member.outbound(now, association), Some(spi));
+            assert_eq!(member.outbound_spi(now, association), Some(spi));
             assert_eq!(member.keys[&spi].material, material);
         }
     }
@@ -148,7 +151,7 @@ fn all_members_hold_one_key_for_each_association_and_one_for_rekeys() {
 #[test]
 fn each_association_has_a_key_with_its_own_spi_and_lifetime() {
     let mut world = World::new(1, 104);
-    world.put_policy(&two_associations()).expect("accepted");
+    world.put_policy(&policy_with_two_sas()).expect("accepted");
     world.join(1);
     let now = world.now;
     let member = world.member(1);
@@ -159,7 +162,7 @@ fn each_association_has_a_key_with_its_own_spi_and_lifetime() {
             .keys
             .values()
             .find(|key| key.association == association);
-        (key.expect("a key").ends - now).as_secs()
+        (key.expect("a key").expires_at - now).as_secs()
     };
     assert!((895..=900).contains(&lifetime(1)), "{}", lifetime(1));
     assert!((3_595..=3_600).contains(&lifetime(2)), "{}", lifetime(2));
@@ -167,14 +170,14 @@ fn each_association_has_a_key_with_its_own_spi_and_lifetime() {
 
 // GET VPN row 33
 #[test]
-fn members_register_by_unicast_also_where_rekeys_are_multicast() {
+fn registration_is_unicast_even_with_multicast_rekeys() {
     let mut world = World::new(1, 105);
     let mut policy = policy();
     policy.rekey.transport = multicast();
     world.put_policy(&policy).expect("accepted");
     let kinds = std::rc::Rc::new(std::cell::RefCell::new(std::collections::BTreeSet::new()));
     let seen = kinds.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         let kind = datagram.payload.get(18).copied();
         seen.borrow_mut()
             .insert((datagram.remote.ip().is_multicast(), kind == Some(41)));
@@ -196,7 +199,7 @@ fn members_register_by_unicast_also_where_rekeys_are_multicast() {
 
 // GET VPN row 42
 #[test]
-fn each_kind_of_authorization_has_its_own_filter_and_no_other() {
+fn authorization_patterns_match_only_their_identity_kind() {
     let pattern = |kind, value: &str| IdentityPattern {
         kind,
         value: value.to_owned(),
@@ -212,7 +215,7 @@ fn each_kind_of_authorization_has_its_own_filter_and_no_other() {
             .map(|network| network.parse().expect("a network"))
             .collect();
         world.put_policy(&policy).expect("accepted");
-        world.add(member, 0);
+        world.add_member(member, 0);
         world.settle();
         world.member(1).registrations == 1
     };
@@ -231,9 +234,9 @@ fn each_kind_of_authorization_has_its_own_filter_and_no_other() {
     // A distinguished name pattern does not match an FQDN with the same text.
     assert!(!admitted(vec![by_subject], &[], named()));
     // Without a certificate, a distinguished name is matched by its bytes in hex.
-    let octets = |text| vec![pattern(IdentityKind::DistinguishedName, text)];
-    assert!(admitted(octets("0x6d2d31"), &[], subject()));
-    assert!(!admitted(octets("0x6d2d32"), &[], subject()));
+    let dn_patterns = |text| vec![pattern(IdentityKind::DistinguishedName, text)];
+    assert!(admitted(dn_patterns("0x6d2d31"), &[], subject()));
+    assert!(!admitted(dn_patterns("0x6d2d32"), &[], subject()));
     // An FQDN pattern matches only host names, and a network matches only the source address.
     assert!(admitted(vec![by_name.clone()], &[], named()));
     assert!(!admitted(vec![by_name], &[], subject()));
@@ -243,37 +246,39 @@ fn each_kind_of_authorization_has_its_own_filter_and_no_other() {
 
 // GET VPN row 59
 #[test]
-fn without_a_signing_key_there_are_no_keys_and_nobody_registers() {
+fn registration_fails_without_signing_key() {
     let mut world = World::new(3, 107);
-    world.makes_signing_keys = false;
+    world.generates_signing_keys = false;
     world.put_policy(&policy()).expect("accepted");
-    world.add(Member::new(1), 1);
+    world.add_member(Member::new(1), 1);
     world.advance(seconds(60));
     let status = world.status();
     assert_eq!(status.signing_key, None);
     assert!(status.traffic_keys.is_empty());
     assert_eq!(status.rekey_sa, None);
-    assert_eq!(world.member(1).refusal, Some(Refusal::RegistrationFailed));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::RegistrationFailed)
+    );
     assert!(world.audit.iter().any(|event| matches!(
         event,
-        AuditEvent::Refused {
-            cause: RefusalCause::NoKeys,
+        AuditEvent::RegistrationDenied {
+            cause: RejectionCause::NoKeys,
             ..
         }
     )));
 }
 
 #[test]
-fn a_member_that_comes_before_its_group_and_the_first_keys_is_registered_as_soon_as_they_are_there()
-{
+fn early_registration_completes_once_group_has_keys() {
     let mut world = World::new(3, 109);
-    world.add(Member::new(1), 1);
+    world.add_member(Member::new(1), 1);
     world.settle();
-    assert_eq!(world.member(1).refusal, None);
+    assert_eq!(world.member(1).rejection, None);
     world.put_policy(&policy()).expect("accepted");
     world.settle();
     let member = world.member(1);
-    assert_eq!((member.refusal, member.registrations), (None, 1));
+    assert_eq!((member.rejection, member.registrations), (None, 1));
     assert!(!member.keys.is_empty());
 }
 
@@ -284,14 +289,17 @@ fn an_added_key_server_registers_members_only_once_it_holds_the_state() {
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     let added = world.add_key_server();
-    world.add(Member::new(3), added);
+    world.add_member(Member::new(3), added);
     // The key server defers the registration briefly, in case the group is about to be replicated.
     world.advance(seconds(1));
-    assert_eq!(world.member(3).refusal, Some(Refusal::InvalidGroupId));
+    assert_eq!(
+        world.member(3).rejection,
+        Some(RegistrationRejection::InvalidGroupId)
+    );
     assert!(world.member(3).keys.is_empty());
-    world.nodes[added].follows = true;
+    world.nodes[added].receives_log = true;
     world.advance(seconds(1));
-    world.register_again(3, added);
+    world.reregister(3, added);
     world.settle();
     assert_eq!(world.member(3).registrations, 1);
     world.expects_traffic = true;
@@ -301,12 +309,12 @@ fn an_added_key_server_registers_members_only_once_it_holds_the_state() {
 
 // GET VPN row 138
 #[test]
-fn pseudotime_stands_still_until_the_first_member_joins() {
+fn pseudotime_starts_when_first_member_joins() {
     let mut world = World::new(1, 109);
     world.put_policy(&policy()).expect("accepted");
     world.advance(seconds(50));
     assert_eq!(world.status().pseudotime_ms, 0);
-    world.add(Member::new(1), 0);
+    world.add_member(Member::new(1), 0);
     world.settle();
     world.advance(seconds(7));
     let now = world.status().pseudotime_ms;
@@ -315,28 +323,31 @@ fn pseudotime_stands_still_until_the_first_member_joins() {
 
 // GET VPN row 39
 #[test]
-fn the_pseudotime_that_a_member_gets_is_that_of_the_key_servers() {
+fn member_receives_key_server_pseudotime() {
     let mut world = World::new(3, 110);
     let mut policy = policy();
     policy.security_associations[0].anti_replay = AntiReplay::TimeBased { window_ms: 5_000 };
     world.put_policy(&policy).expect("accepted");
     world.join(1);
     world.advance(seconds(1_234));
-    world.add(Member::new(2), 2);
+    world.add_member(Member::new(2), 2);
     world.settle();
-    let (told, at) = world
+    let (received, at) = world
         .member(2)
         .pseudotime
         .expect("the member received a pseudotime");
     assert_eq!(at, world.now);
-    let ours = world.status().pseudotime_ms;
-    assert!(ours > 1_230_000);
-    assert!(told.abs_diff(ours) < 1_000, "{told} and {ours}");
+    let expected = world.status().pseudotime_ms;
+    assert!(expected > 1_230_000);
+    assert!(
+        received.abs_diff(expected) < 1_000,
+        "{received} and {expected}"
+    );
 }
 
 // GET VPN row 147
 #[test]
-fn a_member_that_leaves_is_taken_out_of_the_table() {
+fn leaving_member_is_removed_from_member_table() {
     let mut world = World::new(1, 111);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
@@ -353,7 +364,7 @@ fn a_member_that_leaves_is_taken_out_of_the_table() {
 
 // GET VPN row 221
 #[test]
-fn an_address_and_a_host_name_are_shown_as_the_member_names_itself() {
+fn member_table_shows_address_and_fqdn_identities() {
     let mut world = World::new(1, 112);
     world.put_policy(&policy()).expect("accepted");
     let mut by_address = Member::new(1);
@@ -361,8 +372,8 @@ fn an_address_and_a_host_name_are_shown_as_the_member_names_itself() {
         id_type: IdType::IPV4_ADDRESS,
         data: vec![10, 1, 1, 2],
     };
-    world.add(by_address, 0);
-    world.add(Member::new(2), 0);
+    world.add_member(by_address, 0);
+    world.add_member(Member::new(2), 0);
     world.settle();
     let rows = world.primary().members(GROUP).expect("the group");
     let names: Vec<_> = rows.iter().map(|row| row.identity.as_str()).collect();
@@ -371,7 +382,7 @@ fn an_address_and_a_host_name_are_shown_as_the_member_names_itself() {
 
 // GET VPN row 117
 #[test]
-fn two_associations_that_change_places_change_the_key_of_what_both_match_in_one_rekey() {
+fn reordering_overlapping_sas_takes_one_rekey() {
     let mut world = World::new(1, 113);
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -390,7 +401,7 @@ fn two_associations_that_change_places_change_the_key_of_what_both_match_in_one_
         let AccessAction::Permit { association } = member.access_list.entries[0].action else {
             panic!("expected a Permit entry");
         };
-        member.outbound(now, association).expect("a key")
+        member.outbound_spi(now, association).expect("a key")
     };
     let before = key_of_overlap(&mut world);
     let rekeys = world.rekeys().len();
@@ -404,7 +415,7 @@ fn two_associations_that_change_places_change_the_key_of_what_both_match_in_one_
 
 // GET VPN row 144
 #[test]
-fn another_window_reaches_all_members_by_a_rekey() {
+fn replay_window_change_is_distributed_by_rekey() {
     let mut world = World::new(1, 114);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -415,7 +426,7 @@ fn another_window_reaches_all_members_by_a_rekey() {
             .map(|number| {
                 let member = world.member(number);
                 let association = member.associations()[0];
-                let spi = member.outbound(now, association).expect("a key");
+                let spi = member.outbound_spi(now, association).expect("a key");
                 member.keys[&spi].window_ms
             })
             .collect()
@@ -444,7 +455,7 @@ fn the_number_of_keys_does_not_grow_with_the_number_of_members() {
 
 // GET VPN row 132
 #[test]
-fn the_life_of_an_ike_sa_is_its_own_whatever_the_life_of_traffic_keys() {
+fn ike_sa_lifetime_is_independent_of_tek_lifetime() {
     for lifetime_ms in [20_000, 300_000, 3_600_000] {
         let mut world = World::new(1, 116);
         let mut policy = policy();

@@ -12,16 +12,16 @@ use keyserver_core::server::AdminRequest;
 use crate::world::{GROUP, Member, World, multicast, policy};
 
 /// Exchange type of IKE_SA_INIT (RFC 7296).
-const OPENING: u8 = 34;
-const REKEY: u8 = 41;
-const ACKNOWLEDGEMENT: u8 = 240;
+const IKE_SA_INIT: u8 = 34;
+const GSA_REKEY: u8 = 41;
+const REKEY_ACK: u8 = 240;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
 /// Returns a policy with a traffic key lifetime of one hour.
-fn lasting() -> GroupPolicy {
+fn long_lived_policy() -> GroupPolicy {
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
     policy.rekey.kek_lifetime_seconds = 86_400;
@@ -41,11 +41,11 @@ fn rekey(world: &mut World) {
 #[test]
 fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     let mut world = World::new(3, 140);
-    world.put_policy(&lasting()).expect("accepted");
+    world.put_policy(&long_lived_policy()).expect("accepted");
     world.join(8);
     let sent: Rc<RefCell<Vec<u8>>> = Rc::default();
     let seen = sent.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         seen.borrow_mut().push(datagram.payload[18]);
         false
     });
@@ -67,32 +67,32 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     );
     rekey(&mut world);
     world.advance(seconds(10));
-    let rekeying = [REKEY, ACKNOWLEDGEMENT];
+    let rekeying = [GSA_REKEY, REKEY_ACK];
     assert!(sent.borrow().len() > 8);
     assert!(sent.borrow().iter().all(|kind| rekeying.contains(kind)));
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.settle();
     assert!(
-        sent.borrow().contains(&OPENING),
+        sent.borrow().contains(&IKE_SA_INIT),
         "the capture should record a new registration"
     );
 }
 
 /// Returns the time between the first and the last installation of a rekey among 100 members that
 /// send no acknowledgements.
-fn spread(transport: RekeyTransport) -> Duration {
+fn measure_install_spread(transport: RekeyTransport) -> Duration {
     let mut world = World::new(3, 141);
-    let mut policy = lasting();
+    let mut policy = long_lived_policy();
     policy.rekey.transport = transport;
     policy.rekey.batch_size = 1;
     world.put_policy(&policy).expect("accepted");
     for number in 1..=100 {
-        let mut member = Member::numbered(number);
+        let mut member = Member::with_number(number);
         member.acknowledges = false;
-        world.add(member, usize::from(number) % 3);
+        world.add_member(member, usize::from(number) % 3);
     }
     world.settle();
-    world.ask(
+    world.submit_admin(
         0,
         AdminRequest::Rekey {
             group: GROUP.to_owned(),
@@ -100,7 +100,7 @@ fn spread(transport: RekeyTransport) -> Duration {
             key_encryption_key: false,
         },
     );
-    let begun = world.now;
+    let start = world.now;
     let mut installed: BTreeMap<IpAddr, Instant> = BTreeMap::new();
     loop {
         world.settle();
@@ -112,7 +112,7 @@ fn spread(transport: RekeyTransport) -> Duration {
         if installed.len() == world.members.len() {
             break;
         }
-        assert!(world.now < begun + seconds(60), "{}", installed.len());
+        assert!(world.now < start + seconds(60), "{}", installed.len());
         world.advance(Duration::from_millis(5));
     }
     let first = installed
@@ -129,9 +129,9 @@ fn spread(transport: RekeyTransport) -> Duration {
 // GET VPN row 84
 #[test]
 fn a_hundred_members_install_a_multicast_rekey_at_nearly_the_same_time() {
-    let at_once = spread(multicast());
-    assert!(at_once < seconds(1), "{at_once:?}");
+    let multicast_spread = measure_install_spread(multicast());
+    assert!(multicast_spread < seconds(1), "{multicast_spread:?}");
     // Unicast takes longer, because the rekey is sent to one member at a time.
-    let in_turn = spread(RekeyTransport::Unicast);
-    assert!(in_turn > seconds(2), "{in_turn:?}");
+    let unicast_spread = measure_install_spread(RekeyTransport::Unicast);
+    assert!(unicast_spread > seconds(2), "{unicast_spread:?}");
 }

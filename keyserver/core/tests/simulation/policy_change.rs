@@ -2,14 +2,14 @@ use std::time::Duration;
 
 use crds::policy::{EspEncryption, RekeyTransport};
 use keyserver_core::audit::AuditEvent;
-use keyserver_core::outcome::Refused;
-use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest};
+use keyserver_core::outcome::CommandError;
+use keyserver_core::server::{AdminError, AdminRequest, AdminResponse};
 use keyserver_core::state::command::RekeyReason;
 
 use crate::world::{GROUP, World, multicast, policy};
 
 #[test]
-fn another_cipher_comes_into_force_under_traffic_without_loss() {
+fn cipher_change_causes_no_traffic_loss() {
     let mut world = World::new(1, 60);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -22,13 +22,13 @@ fn another_cipher_comes_into_force_under_traffic_without_loss() {
     let now = world.now;
     assert_eq!(world.member(1).associations(), [2], "a new association");
     assert!(
-        world.member(1).outbound(now, 1).is_some(),
+        world.member(1).outbound_spi(now, 1).is_some(),
         "the old key is used until the new one is active"
     );
     world.advance(Duration::from_millis(1_100));
     world.expects_traffic = true;
     let now = world.now;
-    let spi = world.member(1).outbound(now, 2).expect("the new key");
+    let spi = world.member(1).outbound_spi(now, 2).expect("the new key");
     assert_eq!(world.member(2).keys[&spi].material.len(), 20);
     world.advance(Duration::from_secs(100));
     assert!(
@@ -47,7 +47,7 @@ fn another_cipher_comes_into_force_under_traffic_without_loss() {
 }
 
 #[test]
-fn a_longer_lifetime_alone_keeps_the_keys() {
+fn lifetime_change_keeps_existing_keys() {
     let mut world = World::new(1, 61);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -68,7 +68,7 @@ fn the_same_policy_again_changes_nothing() {
     world.put_policy(&policy()).expect("accepted");
     world.join(1);
     let log = world.log.len();
-    assert_eq!(world.put_policy(&policy()), Ok(AdminAnswer::Done));
+    assert_eq!(world.put_policy(&policy()), Ok(AdminResponse::Done));
     assert_eq!(world.log.len(), log);
     let revision = world
         .primary()
@@ -79,7 +79,7 @@ fn the_same_policy_again_changes_nothing() {
 }
 
 #[test]
-fn associations_come_and_go() {
+fn security_associations_can_be_added_and_removed() {
     let mut world = World::new(1, 63);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -139,20 +139,20 @@ fn the_transport_can_change_under_traffic() {
 }
 
 #[test]
-fn the_status_tells_when_something_has_no_key_any_more() {
+fn status_reports_when_an_sa_runs_out_of_keys() {
     let mut world = World::new(1, 69);
     let mut policy = policy();
-    let mut lasting = policy.security_associations[0].clone();
-    lasting.name = "video".to_owned();
-    lasting.order = 50;
-    lasting.lifetime_ms = 3_600_000;
-    lasting.rules[0].source = "fd00::/16".parse().expect("a network");
-    lasting.rules[0].destination = "fd00::/16".parse().expect("a network");
-    policy.security_associations.push(lasting);
+    let mut long_lived = policy.security_associations[0].clone();
+    long_lived.name = "video".to_owned();
+    long_lived.order = 50;
+    long_lived.lifetime_ms = 3_600_000;
+    long_lived.rules[0].source = "fd00::/16".parse().expect("a network");
+    long_lived.rules[0].destination = "fd00::/16".parse().expect("a network");
+    policy.security_associations.push(long_lived);
     world.put_policy(&policy).expect("accepted");
     let left = world.status().keys_left_ms.expect("keys");
     assert!((20_000..60_000).contains(&left), "{left}");
-    world.commits = 0;
+    world.commit_budget = 0;
     world.advance(Duration::from_secs(60));
     let status = world.status();
     assert_eq!(status.keys_left_ms, Some(0));
@@ -163,7 +163,7 @@ fn the_status_tells_when_something_has_no_key_any_more() {
 }
 
 #[test]
-fn another_sender_id_width_begins_a_new_epoch() {
+fn sender_id_width_change_starts_new_epoch() {
     let mut world = World::new(1, 65);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
@@ -174,13 +174,21 @@ fn another_sender_id_width_begins_a_new_epoch() {
     world.put_policy(&policy).expect("accepted");
     assert!(world.members.values().all(|member| member.excluded));
     world.advance(Duration::from_secs(1));
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.advance(Duration::from_secs(4));
-    world.register_again(2, 0);
+    world.reregister(2, 0);
     world.advance(Duration::from_secs(60));
     let reasons: Vec<_> = world.rekeys().iter().map(|rekey| rekey.reason).collect();
     assert!(reasons.contains(&RekeyReason::Epoch));
-    let missed = |event: &AuditEvent| matches!(event, AuditEvent::Delivered { silent: 1.., .. });
+    let missed = |event: &AuditEvent| {
+        matches!(
+            event,
+            AuditEvent::Delivered {
+                unacknowledged: 1..,
+                ..
+            }
+        )
+    };
     assert!(
         !world.audit.iter().any(missed),
         "re-registering after the epoch rekey should not count as a missed rekey"
@@ -188,13 +196,13 @@ fn another_sender_id_width_begins_a_new_epoch() {
 }
 
 #[test]
-fn everybody_hears_of_a_new_epoch_that_begins_while_another_rekey_is_on_its_way() {
+fn epoch_rekey_reaches_all_members_while_earlier_rekey_is_in_flight() {
     let mut world = World::new(1, 68);
     let mut policy = policy();
     policy.rekey.batch_size = 1;
     world.put_policy(&policy).expect("accepted");
     world.join(5);
-    world.ask(
+    world.submit_admin(
         0,
         AdminRequest::Rekey {
             group: GROUP.to_owned(),
@@ -211,25 +219,25 @@ fn everybody_hears_of_a_new_epoch_that_begins_while_another_rekey_is_on_its_way(
 }
 
 #[test]
-fn a_group_id_is_taken_once_and_for_ever() {
+fn group_id_is_unique_and_immutable() {
     let mut world = World::new(1, 66);
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
     policy.name = "other".to_owned();
     assert_eq!(
         world.put_policy(&policy),
-        Err(AdminError::Refused(Refused::GroupIdTaken))
+        Err(AdminError::Rejected(CommandError::GroupIdTaken))
     );
     policy.name = GROUP.to_owned();
     policy.group_id = 5;
     assert_eq!(
         world.put_policy(&policy),
-        Err(AdminError::Refused(Refused::GroupIdImmutable))
+        Err(AdminError::Rejected(CommandError::GroupIdImmutable))
     );
 }
 
 #[test]
-fn another_signing_key_is_announced_under_the_old_one() {
+fn new_signing_key_is_announced_under_old_key() {
     let mut world = World::new(1, 67);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
@@ -243,7 +251,7 @@ fn another_signing_key_is_announced_under_the_old_one() {
     };
     assert_eq!(
         world.admin(import("rekey", false)),
-        Err(AdminError::Refused(Refused::SigningKeyConflict))
+        Err(AdminError::Rejected(CommandError::SigningKeyConflict))
     );
     world.admin(import("rekey", true)).expect("approved");
     world.advance(Duration::from_secs(100));

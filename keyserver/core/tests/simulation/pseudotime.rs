@@ -5,38 +5,38 @@ use std::time::Duration;
 use crds::policy::{RekeyPolicy, RekeyTransport};
 use gikev2::Transmit;
 use keyserver_core::audit::AuditEvent;
-use keyserver_core::wire_policy::span_ms;
+use keyserver_core::wire_policy::rekey_span_ms;
 
 use crate::world::{World, policy, server_address};
 
 /// Sends a pseudotime query from member 1 to key server `node` and returns the reported pseudotime,
 /// if any. `corrupt` flips a bit of the query.
-fn ask(world: &mut World, node: usize, nonce: u64, spoilt: bool) -> Option<u64> {
-    ask_with(world, node, nonce, 0, spoilt)
+fn query_pseudotime(world: &mut World, node: usize, nonce: u64, corrupt: bool) -> Option<u64> {
+    query_with_estimate(world, node, nonce, 0, corrupt)
 }
 
 /// Sends a pseudotime query that reports `estimate_ms` as the member's own estimate.
-fn ask_with(
+fn query_with_estimate(
     world: &mut World,
     node: usize,
     nonce: u64,
     estimate_ms: u64,
-    spoilt: bool,
+    corrupt: bool,
 ) -> Option<u64> {
     let now = world.now;
     let unix_ms = world.unix_ms();
     let member = world.member(1);
     let remote = member.address;
     let receiver = member.receiver.as_ref().expect("registered");
-    let mut question = receiver
-        .ask_pseudotime(nonce, estimate_ms)
+    let mut query = receiver
+        .build_pseudotime_query(nonce, estimate_ms)
         .expect("a pseudotime query");
-    if spoilt {
-        *question.last_mut().expect("a non-empty query") ^= 1;
+    if corrupt {
+        *query.last_mut().expect("a non-empty query") ^= 1;
     }
     let local = server_address(node);
     let server = &mut world.nodes[node].server;
-    server.handle_datagram(now, unix_ms, local, remote, &question, &mut world.entropy);
+    server.handle_datagram(now, unix_ms, local, remote, &query, &mut world.entropy);
     let Transmit {
         local: from,
         remote: to,
@@ -44,38 +44,41 @@ fn ask_with(
     } = server.poll_transmit()?;
     assert_eq!((from, to), (local, remote));
     let receiver = world.member(1).receiver.as_ref().expect("registered");
-    receiver.read_pseudotime(nonce, &payload)
+    receiver.parse_pseudotime_response(nonce, &payload)
 }
 
 #[test]
-fn a_member_is_told_the_pseudotime_by_every_key_server_that_knows_it_and_by_no_other() {
+fn only_key_servers_with_quorum_respond_to_pseudotime_queries() {
     let mut world = World::new(3, 120);
     world.put_policy(&policy()).expect("accepted");
     world.join(1);
     world.advance(Duration::from_secs(100));
-    let ours = world.status().pseudotime_ms;
-    assert!(ours > 99_000);
+    let expected = world.status().pseudotime_ms;
+    assert!(expected > 99_000);
     for node in 0..3 {
-        let told = ask(&mut world, node, 5, false).expect("a response");
-        assert!(told.abs_diff(ours) < 1_000, "{told} and {ours}");
+        let reported = query_pseudotime(&mut world, node, 5, false).expect("a response");
+        assert!(
+            reported.abs_diff(expected) < 1_000,
+            "{reported} and {expected}"
+        );
         assert_eq!(
-            ask(&mut world, node, 6, true),
+            query_pseudotime(&mut world, node, 6, true),
             None,
             "a query that fails authentication should be ignored"
         );
     }
     world.elect(None);
     assert_eq!(
-        ask(&mut world, 0, 7, false),
+        query_pseudotime(&mut world, 0, 7, false),
         None,
         "a key server without a quorum should not respond"
     );
 }
 
 #[test]
-fn a_rekey_may_be_under_way_for_as_long_as_two_primaries_repeat_it() {
+fn rekey_span_covers_retransmissions_by_two_primaries() {
     let unicast = RekeyPolicy::default();
-    assert_eq!(span_ms(&unicast, &unicast.transport), 60_000);
+    assert_eq!(rekey_span_ms(&unicast, &unicast.transport), 60_000);
     let multicast = RekeyPolicy {
         transport: RekeyTransport::Multicast {
             address: [239, 192, 0, 1].into(),
@@ -85,11 +88,11 @@ fn a_rekey_may_be_under_way_for_as_long_as_two_primaries_repeat_it() {
         },
         ..unicast
     };
-    assert_eq!(span_ms(&multicast, &multicast.transport), 40_000);
+    assert_eq!(rekey_span_ms(&multicast, &multicast.transport), 40_000);
 }
 
 /// Creates a simulation whose last rekey was long ago. Also returns the number of rekeys so far.
-fn settled_group(nodes: usize) -> (World, usize) {
+fn idle_group(nodes: usize) -> (World, usize) {
     let mut world = World::new(nodes, 121);
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -102,24 +105,24 @@ fn settled_group(nodes: usize) -> (World, usize) {
 
 #[test]
 fn a_primary_whose_machine_was_suspended_replaces_all_keys() {
-    for (stood_ms, resets) in [(15_000, 1), (600, 0)] {
-        let (mut world, before) = settled_group(1);
+    for (gap_ms, resets) in [(15_000, 1), (600, 0)] {
+        let (mut world, before) = idle_group(1);
         let epoch = world.status().epoch;
         let server = &mut world.nodes[0].server;
-        for stood in [Duration::from_millis(stood_ms), Duration::ZERO] {
-            server.handle_standstill(world.now, stood, &mut world.entropy);
+        for gap in [Duration::from_millis(gap_ms), Duration::ZERO] {
+            server.handle_suspension(world.now, gap, &mut world.entropy);
         }
         world.advance(Duration::from_secs(10));
-        assert_eq!(world.rekeys().len() - before, resets, "after {stood_ms} ms");
+        assert_eq!(world.rekeys().len() - before, resets, "after {gap_ms} ms");
         assert_eq!(world.status().epoch != epoch, resets == 1);
     }
 }
 
 #[test]
-fn a_secondary_whose_machine_was_suspended_is_current_again_once_the_primary_commits_for_it() {
-    let (mut world, before) = settled_group(3);
+fn suspended_secondary_confirms_its_state_without_rekey() {
+    let (mut world, before) = idle_group(3);
     let server = &mut world.nodes[1].server;
-    server.handle_standstill(world.now, Duration::from_secs(15), &mut world.entropy);
+    server.handle_suspension(world.now, Duration::from_secs(15), &mut world.entropy);
     assert!(!server.is_current());
     world.advance(Duration::from_secs(5));
     assert!(world.nodes[1].server.is_current());
@@ -127,17 +130,21 @@ fn a_secondary_whose_machine_was_suspended_is_current_again_once_the_primary_com
 }
 
 #[test]
-fn a_member_that_is_ahead_has_everybody_told_the_time_and_one_that_was_just_told_has_not() {
-    let (mut world, before) = settled_group(1);
-    let ours = world.status().pseudotime_ms;
-    assert!(ask_with(&mut world, 0, 1, ours + 900, false).is_some());
-    assert_eq!(ask_with(&mut world, 0, 2, ours + 15_000, true), None);
+fn member_ahead_triggers_one_resync_per_cooldown() {
+    let (mut world, before) = idle_group(1);
+    let expected = world.status().pseudotime_ms;
+    assert!(query_with_estimate(&mut world, 0, 1, expected + 900, false).is_some());
+    assert_eq!(
+        query_with_estimate(&mut world, 0, 2, expected + 15_000, true),
+        None
+    );
     world.advance(Duration::from_secs(5));
     assert_eq!(world.rekeys().len(), before);
     for nonce in 3..6 {
-        let ours = world.status().pseudotime_ms;
-        let told = ask_with(&mut world, 0, nonce, ours + 15_000, false).expect("a response");
-        assert!(told.abs_diff(ours) < 1_000);
+        let expected = world.status().pseudotime_ms;
+        let reported = query_with_estimate(&mut world, 0, nonce, expected + 15_000, false)
+            .expect("a response");
+        assert!(reported.abs_diff(expected) < 1_000);
         world.advance(Duration::from_secs(5));
         assert_eq!(world.rekeys().len(), before + 1);
     }

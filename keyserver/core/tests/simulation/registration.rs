@@ -3,13 +3,13 @@ use std::time::Duration;
 
 use crds::admin::request::EvictTogetherRequest;
 use crds::identity::{IdentityKind, IdentityPattern};
-use gikev2::responder::Refusal;
+use gikev2::responder::RegistrationRejection;
 use gikev2::wire::{
     EncryptionId, IdType, Identification, KeyWrapId, Proposal, ProtocolId, Transform, TransformType,
 };
-use keyserver_core::audit::{AuditEvent, RefusalCause};
+use keyserver_core::audit::{AuditEvent, RejectionCause};
 use keyserver_core::identity::MemberIdentity;
-use keyserver_core::outcome::{Outcome, Refused};
+use keyserver_core::outcome::{CommandError, Outcome};
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::AdminRequest;
 use keyserver_core::state::command::{Action, Command, CommandKey, Register};
@@ -28,9 +28,9 @@ fn a_member_gets_the_current_and_the_staged_key_from_any_key_server() {
         assert_eq!(world.member(number).sender_ids.len(), 1);
     }
     let now = world.now;
-    let first = world.member(1).outbound(now, 1).expect("a usable key");
-    assert_eq!(world.member(2).outbound(now, 1), Some(first));
-    assert!(world.member(3).opens(now, first));
+    let first = world.member(1).outbound_spi(now, 1).expect("a usable key");
+    assert_eq!(world.member(2).outbound_spi(now, 1), Some(first));
+    assert!(world.member(3).can_decrypt(now, first));
     // Member 1 registered with a secondary, and member 3 with the primary.
     let rows = world.primary().members(GROUP).expect("the group");
     let registered_by = |identity: &str, key_server: &str| {
@@ -61,7 +61,7 @@ fn every_registration_gets_fresh_sender_ids_and_replaces_the_earlier_one() {
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     let before = world.member(1).sender_ids.clone();
-    world.register_again(1, 1);
+    world.reregister(1, 1);
     world.settle();
     let after = world.member(1).sender_ids.clone();
     assert_ne!(before, after);
@@ -76,7 +76,7 @@ fn a_receiver_gets_no_sender_id() {
     world.put_policy(&policy()).expect("accepted");
     let mut member = Member::new(1);
     member.sender = false;
-    world.add(member, 0);
+    world.add_member(member, 0);
     world.settle();
     assert_eq!(world.member(1).registrations, 1);
     assert!(world.member(1).sender_ids.is_empty());
@@ -93,25 +93,31 @@ fn only_authorised_identities_and_addresses_are_admitted() {
     };
     policy.authorization.identities = vec![pattern];
     world.put_policy(&policy).expect("accepted");
-    world.add(Member::new(1), 0);
-    world.add(Member::new(2), 0);
+    world.add_member(Member::new(1), 0);
+    world.add_member(Member::new(2), 0);
     world.settle();
     assert_eq!(world.member(1).registrations, 1);
-    assert_eq!(world.member(2).refusal, Some(Refusal::AuthorizationFailed));
+    assert_eq!(
+        world.member(2).rejection,
+        Some(RegistrationRejection::AuthorizationFailed)
+    );
 
     policy.authorization.identities.clear();
     policy.authorization.addresses = vec!["10.1.2.0/24".parse().expect("a network")];
     world.put_policy(&policy).expect("accepted");
-    world.register_again(1, 0);
-    world.register_again(2, 0);
+    world.reregister(1, 0);
+    world.reregister(2, 0);
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::AuthorizationFailed));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::AuthorizationFailed)
+    );
     assert_eq!(world.member(2).registrations, 1);
 }
 
 // GET VPN row 24
 #[test]
-fn a_member_without_the_groups_cipher_hears_no_proposal_chosen() {
+fn member_without_group_cipher_gets_no_proposal_chosen() {
     let mut world = World::new(1, 6);
     world.put_policy(&policy()).expect("accepted");
     let offering = |cipher| {
@@ -124,38 +130,42 @@ fn a_member_without_the_groups_cipher_hears_no_proposal_chosen() {
             ),
         ]
     };
-    let mut poor = Member::new(1);
-    poor.capabilities = offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(128)));
-    let mut able = Member::new(2);
-    able.capabilities = offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(256)));
-    world.add(poor, 0);
-    world.add(able, 0);
+    let mut incompatible = Member::new(1);
+    incompatible.capabilities =
+        offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(128)));
+    let mut compatible = Member::new(2);
+    compatible.capabilities = offering(Transform::encryption(EncryptionId::AES_GCM_16, Some(256)));
+    world.add_member(incompatible, 0);
+    world.add_member(compatible, 0);
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::NoProposalChosen));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::NoProposalChosen)
+    );
     assert!(world.member(1).keys.is_empty(), "no key is sent");
     assert!(world.audit.iter().any(|event| matches!(event,
-        AuditEvent::Refused { identity, cause: RefusalCause::Capabilities, .. }
+        AuditEvent::RegistrationDenied { identity, cause: RejectionCause::Capabilities, .. }
             if identity == "FQDN:m-1.member.getvpn")));
     assert_eq!(world.member(2).registrations, 1);
 }
 
 /// Returns whether a member with these capabilities can join the group.
-fn joins(capabilities: Vec<Proposal>) -> bool {
+fn can_join(capabilities: Vec<Proposal>) -> bool {
     let mut world = World::new(1, 11);
     world.put_policy(&policy()).expect("accepted");
     let mut member = Member::new(1);
     member.capabilities = capabilities;
-    world.add(member, 0);
+    world.add_member(member, 0);
     world.settle();
     let member = world.member(1);
     assert_eq!(
-        member.refusal.is_none(),
+        member.rejection.is_none(),
         member.registrations == 1,
         "the member should be either registered or rejected"
     );
     assert!(matches!(
-        member.refusal,
-        None | Some(Refusal::NoProposalChosen)
+        member.rejection,
+        None | Some(RegistrationRejection::NoProposalChosen)
     ));
     member.registrations == 1
 }
@@ -174,7 +184,7 @@ fn an_spi_in_the_capabilities_is_ignored() {
     let mut capabilities = aes_256_and_key_wrap(1, 1);
     capabilities[0].spi = vec![1, 2, 3, 4];
     capabilities[1].spi = vec![5; 16];
-    assert!(joins(capabilities));
+    assert!(can_join(capabilities));
 }
 
 #[test]
@@ -189,57 +199,63 @@ fn transform_types_that_do_not_belong_to_a_protocol_are_ignored() {
     capabilities[1]
         .transforms
         .push(Transform::new(TransformType(200), 7));
-    assert!(joins(capabilities));
+    assert!(can_join(capabilities));
     // A key wrap transform only counts if it is in the Rekey SA's proposal.
     let mut misplaced = aes_256_and_key_wrap(1, 1);
     let wrap = misplaced[1].transforms.remove(0);
     misplaced[0].transforms.push(wrap);
-    assert!(!joins(misplaced));
+    assert!(!can_join(misplaced));
 }
 
 #[test]
-fn capabilities_are_taken_from_proposals_of_one_number() {
-    let poor = |number, protocol, transform| Proposal::new(number, protocol, vec![transform]);
+fn capabilities_must_share_one_proposal_number() {
+    let proposal = |number, protocol, transform| Proposal::new(number, protocol, vec![transform]);
     let other_cipher = || Transform::encryption(EncryptionId::AES_GCM_16, Some(128));
     let other_wrap = || Transform::key_wrap(KeyWrapId(1));
     // Proposal set 1 has only the right cipher, and set 2 has only the right key wrap algorithm.
-    let mut apart = aes_256_and_key_wrap(1, 2);
-    apart.push(poor(1, ProtocolId::GIKE_UPDATE, other_wrap()));
-    apart.push(poor(2, ProtocolId::ESP, other_cipher()));
-    assert!(!joins(apart.clone()));
-    apart.extend(aes_256_and_key_wrap(3, 3));
-    assert!(joins(apart));
+    let mut split = aes_256_and_key_wrap(1, 2);
+    split.push(proposal(1, ProtocolId::GIKE_UPDATE, other_wrap()));
+    split.push(proposal(2, ProtocolId::ESP, other_cipher()));
+    assert!(!can_join(split.clone()));
+    split.extend(aes_256_and_key_wrap(3, 3));
+    assert!(can_join(split));
 }
 
 #[test]
-fn who_leaves_is_removed_from_that_group_and_no_other() {
-    const OTHER: &str = "branch-data";
+fn leaving_removes_member_from_only_that_group() {
+    const OTHER_GROUP: &str = "branch-data";
     let mut world = World::new(1, 12);
     world.put_policy(&policy()).expect("accepted");
     let mut other = policy();
-    (other.name, other.group_id) = (OTHER.to_owned(), 4321);
+    (other.name, other.group_id) = (OTHER_GROUP.to_owned(), 4321);
     world.put_policy(&other).expect("accepted");
     world.join(2);
     let mut elsewhere = Member::new(3);
     elsewhere.group = 4321;
     elsewhere.identity = world.member(1).identity.clone();
-    world.add(elsewhere, 0);
+    world.add_member(elsewhere, 0);
     world.settle();
     let count = |world: &mut World, group| world.primary().members(group).expect("a group").len();
-    assert_eq!((count(&mut world, GROUP), count(&mut world, OTHER)), (2, 1));
+    assert_eq!(
+        (count(&mut world, GROUP), count(&mut world, OTHER_GROUP)),
+        (2, 1)
+    );
     let now = world.now;
     let mut entropy = test_support::SeededEntropy::new(99);
     let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
     let group = Identification::group(crate::world::GROUP_ID);
     assert!(initiator.leave(now, &group, false, &mut entropy));
     world.settle();
-    assert_eq!((count(&mut world, GROUP), count(&mut world, OTHER)), (1, 1));
+    assert_eq!(
+        (count(&mut world, GROUP), count(&mut world, OTHER_GROUP)),
+        (1, 1)
+    );
     let left = world.primary().members(GROUP).expect("the group");
     assert!(left.iter().all(|row| !row.identity.contains("m-1.")));
 }
 
 #[test]
-fn who_cannot_use_the_policy_is_removed_and_the_audit_trail_says_why() {
+fn audit_log_records_whether_member_left_over_unusable_policy() {
     for policy_unusable in [true, false] {
         let mut world = World::new(1, 14);
         world.put_policy(&policy()).expect("accepted");
@@ -271,13 +287,13 @@ fn who_cannot_use_the_policy_is_removed_and_the_audit_trail_says_why() {
 }
 
 #[test]
-fn the_width_of_sender_ids_is_told_to_senders_only() {
+fn sender_id_width_is_sent_only_to_senders() {
     let mut world = World::new(1, 13);
     world.put_policy(&policy()).expect("accepted");
     let mut receiver = Member::new(2);
     receiver.sender = false;
-    world.add(Member::new(1), 0);
-    world.add(receiver, 0);
+    world.add_member(Member::new(1), 0);
+    world.add_member(receiver, 0);
     world.settle();
     assert_eq!(world.member(1).sender_id_bits, Some(24));
     assert_eq!(world.member(2).registrations, 1);
@@ -286,20 +302,26 @@ fn the_width_of_sender_ids_is_told_to_senders_only() {
 
 // GET VPN row 23
 #[test]
-fn an_unknown_group_and_a_missing_quorum_are_refused() {
+fn rejects_registration_for_unknown_group_or_without_quorum() {
     let mut world = World::new(1, 7);
-    world.add(Member::new(1), 0);
+    world.add_member(Member::new(1), 0);
     world.advance(Duration::from_secs(1));
-    assert_eq!(world.member(1).refusal, Some(Refusal::InvalidGroupId));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::InvalidGroupId)
+    );
     assert!(world.member(1).keys.is_empty() && world.member(1).receiver.is_none());
     assert!(world.audit.iter().any(|event| matches!(event,
-        AuditEvent::Refused { group, cause: RefusalCause::Group, .. } if group == "1234")));
+        AuditEvent::RegistrationDenied { group, cause: RejectionCause::GroupNotFound, .. } if group == "1234")));
     world.put_policy(&policy()).expect("accepted");
     world.settle();
     world.elect(None);
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::RegistrationFailed));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::RegistrationFailed)
+    );
     assert_eq!(world.member(1).registrations, 0);
 }
 
@@ -308,11 +330,11 @@ fn nothing_is_granted_before_it_is_committed() {
     let mut world = World::new(1, 8);
     world.put_policy(&policy()).expect("accepted");
     world.settle();
-    world.commits = 0;
-    world.add(Member::new(1), 0);
+    world.commit_budget = 0;
+    world.add_member(Member::new(1), 0);
     world.advance(Duration::from_secs(5));
     assert_eq!(world.member(1).registrations, 0);
-    world.commits = usize::MAX;
+    world.commit_budget = usize::MAX;
     world.advance(Duration::from_secs(3));
     assert_eq!(world.member(1).registrations, 1);
     let status = world.primary();
@@ -328,7 +350,7 @@ fn nothing_is_granted_before_it_is_committed() {
 }
 
 #[test]
-fn a_full_sender_id_space_begins_a_new_epoch_with_all_keys_new() {
+fn sender_id_exhaustion_starts_new_epoch_with_new_keys() {
     let mut world = World::new(1, 9);
     let mut policy = policy();
     policy.sender_id_bits = 8;
@@ -337,30 +359,33 @@ fn a_full_sender_id_space_begins_a_new_epoch_with_all_keys_new() {
     world.join(30);
     let old: Vec<_> = world.member(1).keys.keys().copied().collect();
     for number in (1..=30).cycle().take(226) {
-        world.register_again(number, 0);
+        world.reregister(number, 0);
         world.settle();
     }
     assert_eq!(world.status().sender_ids_used, 256);
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.advance(Duration::from_secs(1));
-    assert_eq!(world.member(1).refusal, Some(Refusal::RegistrationFailed));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::RegistrationFailed)
+    );
     assert!(
         world.member(1).excluded,
         "all members should be required to re-register"
     );
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.settle();
     assert_eq!(world.member(1).sender_ids, [0]);
     // The member keeps its old keys until the new keys are active and the deactivation delay has
     // passed.
-    let late = world.member(1).deactivation_delay;
-    world.advance(Duration::from_secs(10) + late);
+    let deactivation_delay = world.member(1).deactivation_delay;
+    world.advance(Duration::from_secs(10) + deactivation_delay);
     assert!(world.member(1).keys.keys().all(|spi| !old.contains(spi)));
     assert_eq!(world.status().epoch, 2);
 }
 
 #[test]
-fn a_full_tree_refuses_until_the_places_of_those_that_left_are_free_again() {
+fn full_key_tree_rejects_members_until_departed_leaves_are_freed() {
     let mut world = World::new(1, 10);
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -375,7 +400,7 @@ fn a_full_tree_refuses_until_the_places_of_those_that_left_are_free_again() {
             Outcome::Registered { .. }
         ));
     }
-    let full = Outcome::Refused(Refused::GroupFull);
+    let full = Outcome::Refused(CommandError::GroupFull);
     assert_eq!(register(&mut world, 16_385), full);
     // No member acknowledges the rekey, so all are removed. The next KEK rekey frees their leaves.
     let group = GROUP.to_owned();
@@ -422,7 +447,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
     commit(&mut world, 0, action);
     let departed = |world: &mut World| {
         let group = world.primary().state().group(GROUP_ID).expect("the group");
-        group.members.departed().len()
+        group.members.departed_leaves().len()
     };
     assert_eq!(departed(&mut world), 400);
     let group = GROUP.to_owned();
@@ -458,20 +483,20 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
 }
 
 #[test]
-fn who_is_evicted_is_out_by_every_name_of_its_certificate() {
+fn eviction_covers_all_names_in_certificate() {
     let mut world = World::new(1, 12);
     world.put_policy(&policy()).expect("accepted");
     let host = MemberIdentity::new(&Identification::fqdn("m-1"), None);
     let subject = Identification::new(IdType::DER_ASN1_DN, b"name");
     let subject = MemberIdentity::new(&subject, Some("CN=m-1"));
-    let come = |world: &mut World, first: u32| {
+    let register_both_names = |world: &mut World, first: u32| {
         world.advance(Duration::from_secs(1));
         [(first, &host, &subject), (first + 1, &subject, &host)].map(|(number, name, other)| {
             register_as(world, number, name.clone(), vec![other.clone()])
         })
     };
     let admitted = |outcome: &Outcome| matches!(outcome, Outcome::Registered { .. });
-    assert!(come(&mut world, 1).iter().all(admitted));
+    assert!(register_both_names(&mut world, 1).iter().all(admitted));
     assert!(admitted(&register(&mut world, 3)));
     let (group, member) = (GROUP.to_owned(), "m-1".to_owned());
     let evict = AdminRequest::Evict {
@@ -480,15 +505,18 @@ fn who_is_evicted_is_out_by_every_name_of_its_certificate() {
     };
     world.admin(evict).expect("evicted");
     assert_eq!(world.status().members, 1);
-    let refused = Outcome::Refused(Refused::Evicted);
-    assert_eq!(come(&mut world, 4), [refused.clone(), refused]);
+    let refused = Outcome::Refused(CommandError::Evicted);
+    assert_eq!(
+        register_both_names(&mut world, 4),
+        [refused.clone(), refused]
+    );
     let admit = AdminRequest::Admit { group, member };
     world.admin(admit).expect("admitted");
-    assert!(come(&mut world, 6).iter().all(admitted));
+    assert!(register_both_names(&mut world, 6).iter().all(admitted));
 }
 
 /// The address of synthetic members, which exist only in the Raft log.
-pub(crate) const EXISTS_IN_THE_LOG_ALONE: SocketAddr =
+pub(crate) const SYNTHETIC_MEMBER_ADDRESS: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 200, 0, 1)), 848);
 
 /// Registers a synthetic member by committing a command directly, without an IKE exchange.
@@ -503,7 +531,7 @@ pub(crate) fn register_as(
     identity: MemberIdentity,
     other_names: Vec<MemberIdentity>,
 ) -> Outcome {
-    let address = EXISTS_IN_THE_LOG_ALONE;
+    let address = SYNTHETIC_MEMBER_ADDRESS;
     let register = Register {
         group_id: GROUP_ID,
         identity,

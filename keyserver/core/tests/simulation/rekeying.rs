@@ -17,7 +17,7 @@ fn rekey(world: &mut World, replace: bool) {
 
 // GET VPN rows 65, 80
 #[test]
-fn over_twenty_key_lives_everybody_always_opens_what_everybody_sends() {
+fn no_traffic_loss_over_twenty_key_lifetimes() {
     for prestaged in 0..=3 {
         let mut world = World::new(3, 20 + u64::from(prestaged));
         let mut policy = policy();
@@ -48,7 +48,7 @@ fn a_lossy_network_delays_rekeys_but_loses_no_key() {
     world.join(5);
     world.expects_traffic = true;
     let mut count = 0_u32;
-    world.loses = Box::new(move |_| {
+    world.should_drop = Box::new(move |_| {
         count = count.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         count >> 24 < 77
     });
@@ -64,19 +64,19 @@ fn a_lossy_network_delays_rekeys_but_loses_no_key() {
 }
 
 #[test]
-fn triggered_rekeys_under_traffic_lose_nothing_however_fast_they_follow() {
+fn rapid_triggered_rekeys_cause_no_traffic_loss() {
     let mut world = World::new(1, 31);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     world.expects_traffic = true;
     for _ in 0..50 {
         let now = world.now;
-        let before = world.member(1).outbound(now, 1);
+        let before = world.member(1).outbound_spi(now, 1);
         rekey(&mut world, false);
         world.advance(Duration::from_millis(1_500));
         let now = world.now;
         assert_ne!(
-            world.member(1).outbound(now, 1),
+            world.member(1).outbound_spi(now, 1),
             before,
             "the staged key became current"
         );
@@ -96,7 +96,7 @@ fn triggered_rekeys_under_traffic_lose_nothing_however_fast_they_follow() {
 
 // GET VPN row 129
 #[test]
-fn a_key_of_which_a_member_used_its_volume_is_replaced_early_once_and_without_a_gap() {
+fn volume_limit_triggers_one_early_rekey_without_traffic_loss() {
     for prestaged in 0..=2 {
         let mut world = World::new(3, 60 + u64::from(prestaged));
         let mut policy = policy();
@@ -109,18 +109,18 @@ fn a_key_of_which_a_member_used_its_volume_is_replaced_early_once_and_without_a_
             world.rekeys().iter().filter(volume).count()
         };
         let now = world.now;
-        let used = world.member(1).outbound(now, 1).expect("a key");
+        let used = world.member(1).outbound_spi(now, 1).expect("a key");
         // Report the exhausted key to a secondary. The unknown SPI 7 must be ignored.
         world.member(1).used_traffic_keys = vec![used, Spi(7)];
-        world.register_again(1, 2);
+        world.reregister(1, 2);
         world.advance(Duration::from_secs(3));
         let now = world.now;
         for number in 1..=3 {
-            assert_ne!(world.member(number).outbound(now, 1), Some(used));
+            assert_ne!(world.member(number).outbound_spi(now, 1), Some(used));
         }
         assert_eq!(count(&world), 1);
         world.member(2).used_traffic_keys = vec![used];
-        world.register_again(2, 1);
+        world.reregister(2, 1);
         world.advance(Duration::from_secs(3));
         assert_eq!(
             count(&world),
@@ -134,28 +134,30 @@ fn a_key_of_which_a_member_used_its_volume_is_replaced_early_once_and_without_a_
 
 // GET VPN row 129
 #[test]
-fn a_key_that_a_member_used_up_before_the_others_changed_to_it_is_replaced_as_well() {
+fn staged_key_that_reaches_volume_limit_is_replaced() {
     let mut world = World::new(3, 66);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
     world.expects_traffic = true;
     let now = world.now;
-    let first = world.member(1).outbound(now, 1).expect("a key");
+    let first = world.member(1).outbound_spi(now, 1).expect("a key");
     world.member(1).used_traffic_keys = vec![first];
-    world.register_again(1, 2);
+    world.reregister(1, 2);
     world.advance(Duration::from_millis(200));
     // The next key is still staged, but a member that exhausted the current key starts using it
     // before the other members.
     let now = world.now;
-    assert_eq!(world.member(2).outbound(now, 1), Some(first));
-    let next = world.member(1).outbound(now + Duration::from_secs(2), 1);
+    assert_eq!(world.member(2).outbound_spi(now, 1), Some(first));
+    let next = world
+        .member(1)
+        .outbound_spi(now + Duration::from_secs(2), 1);
     let next = next.expect("the next key");
     world.member(1).used_traffic_keys = vec![next];
-    world.register_again(1, 2);
+    world.reregister(1, 2);
     world.advance(Duration::from_secs(4));
     let now = world.now;
     for number in 1..=3 {
-        let sealing = world.member(number).outbound(now, 1);
+        let sealing = world.member(number).outbound_spi(now, 1);
         assert!(sealing.is_some_and(|spi| spi != first && spi != next));
     }
 }
@@ -175,7 +177,7 @@ fn replacing_deletes_every_old_key_without_loss() {
 
 // GET VPN row 58
 #[test]
-fn the_key_encryption_key_is_replaced_before_its_end() {
+fn kek_is_replaced_before_it_expires() {
     let mut world = World::new(1, 33);
     let mut policy = policy();
     policy.rekey.kek_lifetime_seconds = 300;
@@ -224,7 +226,7 @@ fn multicast_sends_the_configured_copies_to_the_group_address() {
     world.expects_traffic = true;
     let copies = std::rc::Rc::new(std::cell::Cell::new(0));
     let counter = copies.clone();
-    world.loses = Box::new(move |datagram| {
+    world.should_drop = Box::new(move |datagram| {
         if datagram.remote.ip().is_multicast() {
             counter.set(counter.get() + 1);
             // The first copy of each rekey is lost.
@@ -244,7 +246,7 @@ fn multicast_sends_the_configured_copies_to_the_group_address() {
 }
 
 #[test]
-fn members_that_stay_silent_are_forgotten_after_the_threshold() {
+fn unresponsive_members_are_removed_after_threshold() {
     let mut world = World::new(1, 35);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
@@ -256,7 +258,7 @@ fn members_that_stay_silent_are_forgotten_after_the_threshold() {
 }
 
 #[test]
-fn a_group_without_key_servers_goes_on_until_its_prestaged_key_ends() {
+fn traffic_continues_without_key_servers_until_staged_key_expires() {
     let mut world = World::new(1, 36);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
@@ -268,14 +270,14 @@ fn a_group_without_key_servers_goes_on_until_its_prestaged_key_ends() {
     world.advance(Duration::from_secs(60));
     let now = world.now;
     assert_eq!(
-        world.member(1).outbound(now, 1),
+        world.member(1).outbound_spi(now, 1),
         None,
         "an expired key must not be used for sending"
     );
     world.restart(0);
     world.expects_traffic = true;
-    world.register_again(1, 0);
-    world.register_again(2, 0);
+    world.reregister(1, 0);
+    world.reregister(2, 0);
     world.expects_traffic = false;
     world.settle();
     world.expects_traffic = true;

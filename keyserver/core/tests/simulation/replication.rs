@@ -60,7 +60,7 @@ pub(crate) fn assert_nothing_is_used_twice(world: &World) {
     }
 }
 
-fn lively_world() -> World {
+fn world_with_history() -> World {
     let mut world = World::new(2, 70);
     world.put_policy(&policy()).expect("accepted");
     world.join(5);
@@ -75,12 +75,12 @@ fn lively_world() -> World {
 }
 
 #[test]
-fn the_log_replayed_gives_the_same_state_and_a_second_replay_changes_nothing() {
-    let world = lively_world();
+fn log_replay_is_deterministic_and_idempotent() {
+    let world = world_with_history();
     let commands: Vec<Command> = world
         .log
         .iter()
-        .map(|octets| Command::decode(octets).expect("a command"))
+        .map(|bytes| Command::decode(bytes).expect("a command"))
         .collect();
     let mut state = State::new();
     let outcomes: Vec<_> = commands
@@ -99,11 +99,11 @@ fn the_log_replayed_gives_the_same_state_and_a_second_replay_changes_nothing() {
 
 #[test]
 fn a_snapshot_at_any_point_and_the_rest_of_the_log_give_the_same_state() {
-    let world = lively_world();
+    let world = world_with_history();
     let commands: Vec<Command> = world
         .log
         .iter()
-        .map(|octets| Command::decode(octets).expect("a command"))
+        .map(|bytes| Command::decode(bytes).expect("a command"))
         .collect();
     let mut whole = State::new();
     for (applied, command) in commands.iter().enumerate() {
@@ -119,19 +119,19 @@ fn a_snapshot_at_any_point_and_the_rest_of_the_log_give_the_same_state() {
 }
 
 #[test]
-fn a_damaged_or_foreign_snapshot_is_refused() {
-    let snapshot = lively_world().nodes[0]
+fn rejects_corrupt_snapshot_or_other_format_version() {
+    let snapshot = world_with_history().nodes[0]
         .server
         .snapshot()
         .expect("a snapshot");
     assert!(matches!(State::decode(&[]), Err(CodecError::Empty)));
-    let ours = snapshot[0];
-    for other in [ours - 1, ours + 1] {
-        let mut foreign = snapshot.clone();
-        foreign[0] = other;
-        match State::decode(&foreign) {
+    let version = snapshot[0];
+    for other in [version - 1, version + 1] {
+        let mut modified = snapshot.clone();
+        modified[0] = other;
+        match State::decode(&modified) {
             Err(CodecError::Version { expected, found }) => {
-                assert_eq!((expected, found), (ours, other));
+                assert_eq!((expected, found), (version, other));
             }
             other => panic!("{other:?}"),
         }
@@ -147,7 +147,7 @@ fn a_damaged_or_foreign_snapshot_is_refused() {
 
 /// One step of a randomly generated test scenario.
 #[derive(Clone, Debug)]
-enum Happening {
+enum ScenarioStep {
     Join {
         member: u8,
         node: usize,
@@ -168,56 +168,56 @@ enum Happening {
     Restart {
         node: usize,
     },
-    Silence {
+    Wait {
         milliseconds: u64,
     },
     LoseCommits {
         milliseconds: u64,
     },
-    BothLead,
+    SplitBrain,
     Offline {
         member: u8,
         online: bool,
     },
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn arbitrary_step() -> impl Strategy<Value = ScenarioStep> {
     prop_oneof![
-        4 => (1..8_u8, 0..3_usize).prop_map(|(member, node)| Happening::Join { member, node }),
-        2 => any::<(bool, bool)>().prop_map(|(replace, key_encryption_key)| Happening::Rekey { replace, key_encryption_key }),
-        2 => (1..8_u8).prop_map(|member| Happening::Evict { member }),
-        1 => (1..8_u8).prop_map(|member| Happening::Admit { member }),
-        2 => (0..3_usize).prop_map(|node| Happening::Elect { node }),
-        1 => (0..3_usize).prop_map(|node| Happening::Restart { node }),
-        3 => (1..20_000_u64).prop_map(|milliseconds| Happening::Silence { milliseconds }),
-        1 => (1..6_000_u64).prop_map(|milliseconds| Happening::LoseCommits { milliseconds }),
-        1 => Just(Happening::BothLead),
-        1 => (1..8_u8, any::<bool>()).prop_map(|(member, online)| Happening::Offline { member, online }),
+        4 => (1..8_u8, 0..3_usize).prop_map(|(member, node)| ScenarioStep::Join { member, node }),
+        2 => any::<(bool, bool)>().prop_map(|(replace, key_encryption_key)| ScenarioStep::Rekey { replace, key_encryption_key }),
+        2 => (1..8_u8).prop_map(|member| ScenarioStep::Evict { member }),
+        1 => (1..8_u8).prop_map(|member| ScenarioStep::Admit { member }),
+        2 => (0..3_usize).prop_map(|node| ScenarioStep::Elect { node }),
+        1 => (0..3_usize).prop_map(|node| ScenarioStep::Restart { node }),
+        3 => (1..20_000_u64).prop_map(|milliseconds| ScenarioStep::Wait { milliseconds }),
+        1 => (1..6_000_u64).prop_map(|milliseconds| ScenarioStep::LoseCommits { milliseconds }),
+        1 => Just(ScenarioStep::SplitBrain),
+        1 => (1..8_u8, any::<bool>()).prop_map(|(member, online)| ScenarioStep::Offline { member, online }),
     ]
 }
 
-fn happen(world: &mut World, happening: &Happening) {
+fn run_step(world: &mut World, step: &ScenarioStep) {
     let leader = world.leader.expect("a primary");
-    let ask = |world: &mut World, request| world.ask(leader, request);
+    let submit = |world: &mut World, request| world.submit_admin(leader, request);
     let group = GROUP.to_owned();
     let name = |member: u8| format!("m-{member}.member.getvpn");
-    match *happening {
-        Happening::Join { member, node } => {
+    match *step {
+        ScenarioStep::Join { member, node } => {
             if world
                 .members
                 .values()
                 .any(|known| known.name == name(member))
             {
-                world.register_again(member, node);
+                world.reregister(member, node);
             } else {
-                world.add(Member::new(member), node);
+                world.add_member(Member::new(member), node);
             }
         }
-        Happening::Rekey {
+        ScenarioStep::Rekey {
             replace,
             key_encryption_key,
         } => {
-            ask(
+            submit(
                 world,
                 AdminRequest::Rekey {
                     group,
@@ -226,36 +226,36 @@ fn happen(world: &mut World, happening: &Happening) {
                 },
             );
         }
-        Happening::Evict { member } => ask(
+        ScenarioStep::Evict { member } => submit(
             world,
             AdminRequest::Evict {
                 group,
                 member: name(member),
             },
         ),
-        Happening::Admit { member } => ask(
+        ScenarioStep::Admit { member } => submit(
             world,
             AdminRequest::Admit {
                 group,
                 member: name(member),
             },
         ),
-        Happening::Elect { node } => world.elect(Some(node)),
-        Happening::Restart { node } => {
+        ScenarioStep::Elect { node } => world.elect(Some(node)),
+        ScenarioStep::Restart { node } => {
             world.kill(node);
             world.restart(node);
         }
-        Happening::Silence { milliseconds } => world.advance(Duration::from_millis(milliseconds)),
-        Happening::LoseCommits { milliseconds } => {
-            world.commits = 0;
+        ScenarioStep::Wait { milliseconds } => world.advance(Duration::from_millis(milliseconds)),
+        ScenarioStep::LoseCommits { milliseconds } => {
+            world.commit_budget = 0;
             world.advance(Duration::from_millis(milliseconds));
-            world.commits = usize::MAX;
+            world.commit_budget = usize::MAX;
         }
-        Happening::BothLead => {
+        ScenarioStep::SplitBrain => {
             let other = (leader + 1) % world.nodes.len();
-            world.tell_primary(other);
+            world.force_primary(other);
         }
-        Happening::Offline { member, online } => {
+        ScenarioStep::Offline { member, online } => {
             if world
                 .members
                 .values()
@@ -271,14 +271,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_nothing_is_used_twice_and_all_key_servers_agree(
-        happenings in proptest::collection::vec(happening(), 1..40),
+    fn random_scenarios_converge_without_key_or_id_reuse(
+        steps in proptest::collection::vec(arbitrary_step(), 1..40),
         seed in any::<u64>(),
     ) {
         let mut world = World::new(3, seed);
         world.put_policy(&policy()).expect("accepted");
-        for happening in &happenings {
-            happen(&mut world, happening);
+        for step in &steps {
+            run_step(&mut world, step);
         }
         world.elect(Some(0));
         world.advance(Duration::from_secs(30));

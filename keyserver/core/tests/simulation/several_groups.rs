@@ -5,18 +5,18 @@ use std::time::Duration;
 use crds::admin::status::GroupStatus;
 use crds::identity::{IdentityKind, IdentityPattern};
 use crds::policy::GroupPolicy;
-use gikev2::initiator::Refusal;
-use keyserver_core::audit::{AuditEvent, RefusalCause};
+use gikev2::initiator::RegistrationRejection;
+use keyserver_core::audit::{AuditEvent, RejectionCause};
 use keyserver_core::server::AdminRequest;
 
-use crate::world::{Member, Name, World, policy};
+use crate::world::{CertificateName, Member, World, policy};
 
-const NAMES: [&str; 3] = ["first", "second", "third"];
+const GROUP_NAMES: [&str; 3] = ["first", "second", "third"];
 
 /// Returns the policy of group `number`, counted from 0. Its keys outlast every test.
-fn numbered(number: u32) -> GroupPolicy {
+fn numbered_policy(number: u32) -> GroupPolicy {
     let mut policy = policy();
-    policy.name = NAMES[number as usize].to_owned();
+    policy.name = GROUP_NAMES[number as usize].to_owned();
     policy.group_id = 100 + number;
     policy.security_associations[0].lifetime_ms = 3_600_000;
     policy
@@ -29,7 +29,10 @@ fn status(world: &mut World, name: &str) -> GroupStatus {
 
 /// Returns the state that other groups must not affect: the traffic key SPIs, the Rekey SA and the
 /// registration IDs.
-fn essence(world: &mut World, name: &str) -> (Vec<String>, Option<(String, u32)>, Vec<String>) {
+fn group_summary(
+    world: &mut World,
+    name: &str,
+) -> (Vec<String>, Option<(String, u32)>, Vec<String>) {
     let status = status(world, name);
     let rows = world.primary().members(name).expect("the group");
     (
@@ -44,16 +47,21 @@ fn essence(world: &mut World, name: &str) -> (Vec<String>, Option<(String, u32)>
 fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
     let mut world = World::new(3, 80);
     for number in 0..3 {
-        world.put_policy(&numbered(number)).expect("accepted");
+        world
+            .put_policy(&numbered_policy(number))
+            .expect("accepted");
     }
     for number in 0..3_u8 {
         let mut member = Member::new(number + 1);
         member.group = 100 + u32::from(number);
-        world.add(member, usize::from(number));
+        world.add_member(member, usize::from(number));
     }
     world.settle();
-    let before = [essence(&mut world, "first"), essence(&mut world, "third")];
-    let second = essence(&mut world, "second");
+    let before = [
+        group_summary(&mut world, "first"),
+        group_summary(&mut world, "third"),
+    ];
+    let second = group_summary(&mut world, "second");
     let request = AdminRequest::Rekey {
         group: "second".to_owned(),
         replace: true,
@@ -61,9 +69,12 @@ fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
     };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(5));
-    assert_ne!(essence(&mut world, "second"), second);
+    assert_ne!(group_summary(&mut world, "second"), second);
     assert_eq!(
-        [essence(&mut world, "first"), essence(&mut world, "third")],
+        [
+            group_summary(&mut world, "first"),
+            group_summary(&mut world, "third")
+        ],
         before
     );
     let request = AdminRequest::DeleteGroup {
@@ -73,7 +84,10 @@ fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
     world.advance(Duration::from_secs(5));
     assert_eq!(world.primary().group_names(), ["first", "third"]);
     assert_eq!(
-        [essence(&mut world, "first"), essence(&mut world, "third")],
+        [
+            group_summary(&mut world, "first"),
+            group_summary(&mut world, "third")
+        ],
         before
     );
     for number in [1, 3] {
@@ -84,29 +98,32 @@ fn rekeying_or_deleting_one_group_leaves_the_others_as_they_are() {
 
 // GET VPN row 46
 #[test]
-fn who_may_join_one_group_may_not_join_another() {
+fn authorization_is_per_group() {
     let mut world = World::new(1, 81);
     for (number, member) in [(0, "m-1.*"), (1, "m-2.*")] {
-        let mut policy = numbered(number);
+        let mut policy = numbered_policy(number);
         policy.authorization.identities = vec![IdentityPattern {
             kind: IdentityKind::Fqdn,
             value: member.to_owned(),
         }];
         world.put_policy(&policy).expect("accepted");
     }
-    let before = essence(&mut world, "second");
+    let before = group_summary(&mut world, "second");
     let mut member = Member::new(1);
     member.group = 101;
-    world.add(member, 0);
+    world.add_member(member, 0);
     world.settle();
-    assert_eq!(world.member(1).refusal, Some(Refusal::AuthorizationFailed));
+    assert_eq!(
+        world.member(1).rejection,
+        Some(RegistrationRejection::AuthorizationFailed)
+    );
     assert!(world.member(1).keys.is_empty());
     assert!(world.audit.iter().any(|event| matches!(event,
-        AuditEvent::Refused { group, identity, cause: RefusalCause::Identity, .. }
+        AuditEvent::RegistrationDenied { group, identity, cause: RejectionCause::Identity, .. }
             if group == "second" && identity == "FQDN:m-1.member.getvpn")));
-    assert_eq!(essence(&mut world, "second"), before);
+    assert_eq!(group_summary(&mut world, "second"), before);
     world.member(1).group = 100;
-    world.register_again(1, 0);
+    world.reregister(1, 0);
     world.settle();
     assert_eq!(
         world.member(1).registrations,
@@ -116,13 +133,13 @@ fn who_may_join_one_group_may_not_join_another() {
 }
 
 #[test]
-fn a_certificate_does_not_do_where_a_group_wants_a_pre_shared_key() {
+fn psk_identity_pattern_rejects_certificate() {
     let mut world = World::new(1, 82);
     let mut policy = policy();
     for (kind, by_certificate) in [
         (
             IdentityKind::FqdnByPreSharedKey,
-            Err(RefusalCause::Identity),
+            Err(RejectionCause::Identity),
         ),
         (IdentityKind::Fqdn, Ok(())),
     ] {
@@ -130,8 +147,11 @@ fn a_certificate_does_not_do_where_a_group_wants_a_pre_shared_key() {
         policy.authorization.identities = vec![IdentityPattern { kind, value }];
         world.put_policy(&policy).expect("accepted");
         world.settle();
-        assert_eq!(world.decides(1, Name::Host), by_certificate);
-        world.add(Member::new(2), 0);
+        assert_eq!(
+            world.authorise_with_certificate(1, CertificateName::Host),
+            by_certificate
+        );
+        world.add_member(Member::new(2), 0);
         world.settle();
         assert_eq!(
             world.member(2).registrations,

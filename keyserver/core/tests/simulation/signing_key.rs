@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use keyserver_core::outcome::Refused;
+use keyserver_core::outcome::CommandError;
 use keyserver_core::rekey::signing;
 use keyserver_core::server::{AdminError, AdminRequest};
 
@@ -14,17 +14,17 @@ use crate::world::{GROUP, GROUP_ID, Member, World, multicast, policy};
 
 /// Returns the label and fingerprint of the group's signing key on each key server, or `None` for a
 /// key server without the key.
-fn at_each(world: &World) -> Vec<Option<(String, String)>> {
-    let of = |node: &crate::world::Node| {
+fn signing_key_per_node(world: &World) -> Vec<Option<(String, String)>> {
+    let key_on_node = |node: &crate::world::Node| {
         let status = node.server.group_status(world.now, GROUP)?;
         let key = status.signing_key?;
         Some((key.label, key.fingerprint))
     };
-    world.nodes.iter().map(of).collect()
+    world.nodes.iter().map(key_on_node).collect()
 }
 
 fn assert_all_agree(world: &World) -> String {
-    let keys = at_each(world);
+    let keys = signing_key_per_node(world);
     let (label, fingerprint) = keys[0].clone().expect("a key");
     assert!(
         keys.iter()
@@ -36,14 +36,14 @@ fn assert_all_agree(world: &World) -> String {
 
 // GET VPN rows 194, 195, 198
 #[test]
-fn the_first_policy_makes_one_key_at_the_primary_and_every_key_server_holds_it() {
+fn primary_generates_signing_key_and_replicates_it() {
     let mut world = World::new(3, 90);
-    assert_eq!(at_each(&world), [None, None, None]);
+    assert_eq!(signing_key_per_node(&world), [None, None, None]);
     world.put_policy(&policy()).expect("accepted");
     world.settle();
     assert_all_agree(&world);
     assert_eq!(
-        world.signing_keys_made_at,
+        world.signing_key_requesters,
         [0],
         "only the primary should generate a key"
     );
@@ -55,25 +55,25 @@ fn fingerprints_converge_when_key_servers_are_added_and_when_the_key_is_replaced
     let mut world = World::new(1, 91);
     world.put_policy(&policy()).expect("accepted");
     world.settle();
-    let made = assert_all_agree(&world);
+    let original = assert_all_agree(&world);
 
     let added = [world.add_key_server(), world.add_key_server()];
     assert_eq!(
-        at_each(&world)[1..],
+        signing_key_per_node(&world)[1..],
         [None, None],
         "the new key servers should not have the key yet"
     );
     for index in added {
-        world.nodes[index].follows = true;
+        world.nodes[index].receives_log = true;
     }
     world.advance(Duration::from_secs(1));
     assert_eq!(
         assert_all_agree(&world),
-        made,
+        original,
         "the new key servers should get the existing key"
     );
     assert_eq!(
-        world.signing_keys_made_at.len(),
+        world.signing_key_requesters.len(),
         1,
         "no key should be generated for the new key servers"
     );
@@ -87,19 +87,19 @@ fn fingerprints_converge_when_key_servers_are_added_and_when_the_key_is_replaced
     };
     world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(30));
-    assert_ne!(assert_all_agree(&world), made);
+    assert_ne!(assert_all_agree(&world), original);
 }
 
 // GET VPN row 200
 #[test]
-fn another_key_of_the_same_label_is_refused_and_changes_nothing() {
+fn rejects_different_key_with_same_label() {
     let mut world = World::new(3, 92);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     world.expects_traffic = true;
-    let made = assert_all_agree(&world);
+    let original = assert_all_agree(&world);
     let private_key = crate::world::ed25519_key(&mut world.entropy);
-    let label = at_each(&world)[0].clone().expect("a key").0;
+    let label = signing_key_per_node(&world)[0].clone().expect("a key").0;
     let request = AdminRequest::ImportSigningKey {
         group: GROUP.to_owned(),
         label,
@@ -108,14 +108,14 @@ fn another_key_of_the_same_label_is_refused_and_changes_nothing() {
     };
     assert_eq!(
         world.admin(request),
-        Err(AdminError::Refused(Refused::SigningKeyConflict))
+        Err(AdminError::Rejected(CommandError::SigningKeyConflict))
     );
     world.advance(Duration::from_secs(60));
-    assert_eq!(assert_all_agree(&world), made);
+    assert_eq!(assert_all_agree(&world), original);
 }
 
 /// Returns a request to import a new signing key under `label`.
-fn rotation(world: &mut World, label: &str) -> AdminRequest {
+fn rotation_request(world: &mut World, label: &str) -> AdminRequest {
     AdminRequest::ImportSigningKey {
         group: GROUP.to_owned(),
         label: label.to_owned(),
@@ -131,40 +131,40 @@ fn labels(world: &mut World) -> (String, Option<String>) {
     (signing, status.next_signing_key.map(|key| key.label))
 }
 
-fn assert_no_rekey_was_refused(world: &World) {
+fn assert_no_rekey_was_rejected(world: &World) {
     for member in world.members.values() {
-        assert_eq!(member.refused_rekeys, [], "{}", member.name);
+        assert_eq!(member.rekey_errors, [], "{}", member.name);
         assert_eq!(member.registrations, 1, "{}", member.name);
     }
 }
 
 // GET VPN row 204
 #[test]
-fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
+fn new_signing_key_activates_only_after_all_members_have_it() {
     let mut world = World::new(3, 93);
     world.put_policy(&policy()).expect("accepted");
     world.join(5);
     world.expects_traffic = true;
     // Drop all rekeys to member 5 for a while.
-    let deaf = Rc::new(Cell::new(true));
-    let (is_deaf, address) = (deaf.clone(), IpAddr::from([10, 1, 5, 2]));
-    world.loses = Box::new(move |datagram| {
-        is_deaf.get() && datagram.remote.ip() == address && datagram.payload.get(18) == Some(&41)
+    let blocked = Rc::new(Cell::new(true));
+    let (is_blocked, address) = (blocked.clone(), IpAddr::from([10, 1, 5, 2]));
+    world.should_drop = Box::new(move |datagram| {
+        is_blocked.get() && datagram.remote.ip() == address && datagram.payload.get(18) == Some(&41)
     });
-    let request = rotation(&mut world, "second");
+    let request = rotation_request(&mut world, "second");
     world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(5));
-    let under_way = ("rekey".to_owned(), Some("second".to_owned()));
+    let mid_rotation = ("rekey".to_owned(), Some("second".to_owned()));
     assert_eq!(
         labels(&mut world),
-        under_way,
+        mid_rotation,
         "the old signing key should still be active"
     );
     // A member that joins now receives the next signing key at registration.
-    world.add(Member::new(6), 1);
+    world.add_member(Member::new(6), 1);
     world.settle();
-    deaf.set(false);
-    assert_eq!(labels(&mut world), under_way);
+    blocked.set(false);
+    assert_eq!(labels(&mut world), mid_rotation);
     world.advance(Duration::from_secs(20));
     assert_eq!(
         labels(&mut world),
@@ -172,27 +172,27 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
         "the next rekey should deliver the key to the last member"
     );
     assert_all_agree(&world);
-    assert_no_rekey_was_refused(&world);
+    assert_no_rekey_was_rejected(&world);
 
     // Rotate the key repeatedly with 25 % packet loss.
     let mut count = 0_u32;
-    world.loses = Box::new(move |_| {
+    world.should_drop = Box::new(move |_| {
         count = count.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         count >> 24 < 64
     });
     for round in 0..10 {
         let label = format!("round-{round}");
-        let request = rotation(&mut world, &label);
+        let request = rotation_request(&mut world, &label);
         world.admin(request).expect("the key import succeeds");
         world.advance(Duration::from_secs(60));
         assert_eq!(labels(&mut world), (label, None));
     }
-    assert_no_rekey_was_refused(&world);
+    assert_no_rekey_was_rejected(&world);
 }
 
 // GET VPN row 204
 #[test]
-fn where_nobody_acknowledges_a_new_key_signs_when_no_older_traffic_key_is_left() {
+fn multicast_rotation_completes_when_older_traffic_keys_expire() {
     let mut world = World::new(1, 94);
     let mut policy = policy();
     policy.rekey.transport = multicast();
@@ -200,7 +200,7 @@ fn where_nobody_acknowledges_a_new_key_signs_when_no_older_traffic_key_is_left()
     world.join(3);
     world.expects_traffic = true;
     let held: Vec<_> = world.member(1).keys.keys().copied().collect();
-    let request = rotation(&mut world, "second");
+    let request = rotation_request(&mut world, "second");
     world.admin(request).expect("the key import succeeds");
     while held
         .iter()
@@ -212,35 +212,35 @@ fn where_nobody_acknowledges_a_new_key_signs_when_no_older_traffic_key_is_left()
     world.advance(Duration::from_secs(5));
     assert_eq!(labels(&mut world), ("second".to_owned(), None));
     world.advance(Duration::from_secs(60));
-    assert_no_rekey_was_refused(&world);
+    assert_no_rekey_was_rejected(&world);
 }
 
 #[test]
-fn a_key_that_is_to_follow_is_taken_back_by_importing_the_present_one() {
+fn importing_current_key_cancels_rotation() {
     let mut world = World::new(1, 95);
     world.put_policy(&policy()).expect("accepted");
     world.join(2);
     let group = world.primary().state().group(GROUP_ID).expect("the group");
-    let present = group.signing_key.clone().expect("a key");
-    world.loses = Box::new(|datagram| datagram.payload.get(18) == Some(&41));
-    let request = rotation(&mut world, "second");
+    let current = group.signing_key.clone().expect("a key");
+    world.should_drop = Box::new(|datagram| datagram.payload.get(18) == Some(&41));
+    let request = rotation_request(&mut world, "second");
     world.admin(request).expect("the key import succeeds");
-    world.loses = Box::new(|_| false);
+    world.should_drop = Box::new(|_| false);
     let request = AdminRequest::ImportSigningKey {
         group: GROUP.to_owned(),
-        label: present.label,
-        private_key: present.private_key,
+        label: current.label,
+        private_key: current.private_key,
         overwrite: false,
     };
     world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(60));
     assert_eq!(labels(&mut world), ("rekey".to_owned(), None));
-    assert_no_rekey_was_refused(&world);
+    assert_no_rekey_was_rejected(&world);
 }
 
 // GET VPN row 202
 #[test]
-fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_everywhere() {
+fn rotation_is_atomic_across_primary_failure() {
     // A rotation takes five log entries: the key import, the announcing rekey and its `Delivered`
     // entry, and the activating rekey and its `Delivered` entry.
     for entries in 0..=5 {
@@ -249,16 +249,16 @@ fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_ev
         world.join(4);
         world.expects_traffic = true;
         let old = assert_all_agree(&world);
-        let request = rotation(&mut world, "second");
-        world.commits = entries;
-        world.ask(0, request);
+        let request = rotation_request(&mut world, "second");
+        world.commit_budget = entries;
+        world.submit_admin(0, request);
         world.settle();
         assert_eq!(
-            world.commits, 0,
+            world.commit_budget, 0,
             "the rotation should have used all allowed commits"
         );
         world.kill(0);
-        world.commits = usize::MAX;
+        world.commit_budget = usize::MAX;
         world.elect(Some(1));
         world.advance(Duration::from_secs(30));
         world.restart(0);
@@ -283,6 +283,6 @@ fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_ev
             world.member(1).rekeys.len() > before,
             "rekeys should continue"
         );
-        assert_no_rekey_was_refused(&world);
+        assert_no_rekey_was_rejected(&world);
     }
 }

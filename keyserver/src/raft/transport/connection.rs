@@ -16,14 +16,14 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use zeroize::Zeroizing;
 
-use super::frame::{self, Answer, Body, Frame, FrameError, Refusal, Request};
-use super::stats::Meter;
+use super::frame::{self, Body, Frame, FrameError, PeerRejection, PeerRequest, PeerResponse};
+use super::stats::TrafficCounter;
 use crate::raft_types::NodeId;
-use crate::storage::Identity;
+use crate::storage::NodeIdentity;
 
 /// How long requests may be pending without any response before the connection is closed.
-const SILENCE: Duration = Duration::from_millis(1500);
-const QUEUE: usize = 128;
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const SEND_QUEUE_CAPACITY: usize = 128;
 
 /// The failure of a request to a peer.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -39,24 +39,24 @@ pub enum CallError {
     Closed(String),
     /// The peer rejected the request.
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Rejected(PeerRejection),
 }
 
 /// Enables `TCP_NODELAY` for low latency, and TCP keepalive and a user timeout to detect a dead
 /// peer within 30 s. A dead peer occupies a connection slot until it is detected.
-pub(crate) fn prepare(stream: &TcpStream) {
+pub(crate) fn configure_socket(stream: &TcpStream) {
     let socket = SockRef::from(stream);
-    let probes = TcpKeepalive::new()
+    let keepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(10))
         .with_interval(Duration::from_secs(5))
         .with_retries(3);
     // Ignore errors, because the connection also works without these socket options.
     let _ = stream.set_nodelay(true);
-    let _ = socket.set_tcp_keepalive(&probes);
+    let _ = socket.set_tcp_keepalive(&keepalive);
     let _ = socket.set_tcp_user_timeout(Some(Duration::from_secs(25)));
 }
 
-type Waiting = HashMap<u64, oneshot::Sender<Result<Answer, Refusal>>>;
+type PendingRequests = HashMap<u64, oneshot::Sender<Result<PeerResponse, PeerRejection>>>;
 
 /// An established connection to a peer. It is closed on drop, or by the peer.
 pub(crate) struct Connection {
@@ -66,14 +66,14 @@ pub(crate) struct Connection {
 
 #[derive(Default)]
 struct Shared {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingRequests>,
     /// Time at which the first request since the last response was sent.
-    silent_since: Mutex<Option<Instant>>,
+    awaiting_response_since: Mutex<Option<Instant>>,
     /// Notified when the peer requests a replacement connection.
     renewal: Notify,
     closed: watch::Sender<Option<String>>,
     /// ID of the most recent request. IDs start at 1.
-    requests: AtomicU64,
+    last_request_id: AtomicU64,
 }
 
 impl Connection {
@@ -81,28 +81,28 @@ impl Connection {
     /// both directions.
     pub(super) fn start<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         stream: S,
-        meter: Arc<Meter>,
+        counter: Arc<TrafficCounter>,
     ) -> Self {
-        let (queue, mut outgoing) = mpsc::channel::<Zeroizing<Vec<u8>>>(QUEUE);
+        let (queue, mut outgoing) = mpsc::channel::<Zeroizing<Vec<u8>>>(SEND_QUEUE_CAPACITY);
         let shared = Arc::<Shared>::default();
         let (mut reader, mut writer) = tokio::io::split(stream);
-        let ends = shared.clone();
+        let task_shared = shared.clone();
         tokio::spawn(async move {
-            let mut closed = ends.closed.subscribe();
-            let why = tokio::select! {
-                why = receive(&mut reader, &ends, &meter) => why.to_string(),
-                why = async {
-                    while let Some(octets) = outgoing.recv().await {
-                        if let Err(error) = frame::write(&mut writer, &octets).await {
+            let mut closed = task_shared.closed.subscribe();
+            let reason = tokio::select! {
+                reason = receive(&mut reader, &task_shared, &counter) => reason.to_string(),
+                reason = async {
+                    while let Some(bytes) = outgoing.recv().await {
+                        if let Err(error) = frame::write(&mut writer, &bytes).await {
                             return error.to_string();
                         }
-                        meter.sent(octets.len());
+                        counter.record_sent(bytes.len());
                     }
                     "no longer needed".to_owned()
-                } => why,
+                } => reason,
                 _ = closed.wait_for(Option::is_some) => "closed locally".to_owned(),
             };
-            ends.close(why);
+            task_shared.close(reason);
         });
         Self { queue, shared }
     }
@@ -117,7 +117,7 @@ impl Connection {
     }
 
     /// Waits until the peer requests a replacement connection.
-    pub(crate) async fn renewal_asked(&self) {
+    pub(crate) async fn renewal_requested(&self) {
         self.shared.renewal.notified().await;
     }
 
@@ -129,32 +129,32 @@ impl Connection {
     /// Sends a request and waits for its response.
     pub(crate) async fn call(
         &self,
-        own: Identity,
+        identity: NodeIdentity,
         target: NodeId,
-        request: Request,
+        request: PeerRequest,
         timeout: Duration,
-    ) -> Result<Answer, CallError> {
-        let id = self.shared.requests.fetch_add(1, Ordering::Relaxed) + 1;
-        let frame = Frame::new(own, target, id, Body::Request(Box::new(request)));
-        let octets = frame::encode(&frame).map_err(|error| CallError::Closed(error.to_string()))?;
-        let (sender, answer) = oneshot::channel();
-        lock(&self.shared.waiting).insert(id, sender);
-        let _forget = Forget {
+    ) -> Result<PeerResponse, CallError> {
+        let id = self.shared.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let frame = Frame::new(identity, target, id, Body::Request(Box::new(request)));
+        let bytes = frame::encode(&frame).map_err(|error| CallError::Closed(error.to_string()))?;
+        let (sender, response) = oneshot::channel();
+        lock(&self.shared.pending).insert(id, sender);
+        let _guard = PendingRequestGuard {
             shared: &self.shared,
             id,
         };
-        lock(&self.shared.silent_since).get_or_insert_with(runtime::clock::now);
-        let closed = || CallError::Closed(self.shared.reason());
+        lock(&self.shared.awaiting_response_since).get_or_insert_with(runtime::clock::now);
+        let closed = || CallError::Closed(self.shared.close_reason());
         let exchange = async {
-            self.queue.send(octets).await.map_err(|_| closed())?;
-            answer
+            self.queue.send(bytes).await.map_err(|_| closed())?;
+            response
                 .await
                 .map_err(|_| closed())?
-                .map_err(CallError::Refused)
+                .map_err(CallError::Rejected)
         };
-        let answered = tokio::time::timeout(timeout, exchange).await;
-        answered.unwrap_or_else(|_| {
-            self.shared.close_if_silent();
+        let result = tokio::time::timeout(timeout, exchange).await;
+        result.unwrap_or_else(|_| {
+            self.shared.close_if_unresponsive();
             Err(CallError::TimedOut(timeout))
         })
     }
@@ -163,20 +163,20 @@ impl Connection {
 async fn receive<R: AsyncRead + Unpin>(
     reader: &mut R,
     shared: &Shared,
-    meter: &Meter,
+    counter: &TrafficCounter,
 ) -> FrameError {
     loop {
         let (frame, length) = match frame::read(reader, |_| true).await {
             Ok(read) => read,
             Err(error) => return error,
         };
-        meter.received(length);
+        counter.record_received(length);
         match frame.body {
-            Body::Answer(answer) => {
-                *lock(&shared.silent_since) = None;
-                if let Some(waiting) = lock(&shared.waiting).remove(&frame.id) {
+            Body::Answer(response) => {
+                *lock(&shared.awaiting_response_since) = None;
+                if let Some(sender) = lock(&shared.pending).remove(&frame.id) {
                     // The send fails only if the caller has stopped waiting for the response.
-                    drop(waiting.send(*answer));
+                    drop(sender.send(*response));
                 }
             }
             Body::Renew => shared.renewal.notify_one(),
@@ -188,7 +188,7 @@ async fn receive<R: AsyncRead + Unpin>(
 }
 
 impl Shared {
-    fn reason(&self) -> String {
+    fn close_reason(&self) -> String {
         self.closed.borrow().clone().unwrap_or_default()
     }
 
@@ -200,25 +200,27 @@ impl Shared {
             }
             first
         });
-        lock(&self.waiting).clear();
+        lock(&self.pending).clear();
     }
 
-    fn close_if_silent(&self) {
-        let since = *lock(&self.silent_since);
-        if since.is_some_and(|since| runtime::clock::now().duration_since(since) >= SILENCE) {
+    fn close_if_unresponsive(&self) {
+        let since = *lock(&self.awaiting_response_since);
+        if since.is_some_and(|since| {
+            runtime::clock::now().duration_since(since) >= UNRESPONSIVE_TIMEOUT
+        }) {
             self.close("the peer stopped responding".to_owned());
         }
     }
 }
 
 /// Drop guard that removes a request from the pending map when its caller stops waiting.
-struct Forget<'a> {
+struct PendingRequestGuard<'a> {
     shared: &'a Shared,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.shared.waiting).remove(&self.id);
+        lock(&self.shared.pending).remove(&self.id);
     }
 }

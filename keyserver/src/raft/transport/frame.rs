@@ -16,23 +16,23 @@ use zeroize::Zeroizing;
 
 use crate::raft_layout;
 use crate::raft_types::{
-    CommandOctets, Incarnation, KeyServerNode, NodeId, OutcomeOctets, SigningKeys, SnapshotMeta,
+    CommandBytes, Incarnation, KeyServerNode, NodeId, OutcomeBytes, SigningKeys, SnapshotMeta,
     Types, Vote,
 };
-use crate::storage::Identity;
+use crate::storage::NodeIdentity;
 
 /// Version of the frame format.
 pub(crate) const VERSION: u8 = 3;
 /// Maximum frame length in bytes. Peers are already authenticated, so this limit protects against
 /// bugs.
-pub(crate) const LONGEST: usize = 64 << 20;
+pub(crate) const MAX_FRAME_LEN: usize = 64 << 20;
 /// Initial size of a frame's receive buffer in bytes. The buffer doubles each time it fills.
-const FIRST_STEP: usize = 64 << 10;
+const INITIAL_BUFFER_LEN: usize = 64 << 10;
 /// Maximum time to read or write one frame, from its first byte to its last. Requests time out much
 /// sooner.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wildcard target that addresses whichever node receives the frame.
-pub(crate) const ANYONE: NodeId = 0;
+pub(crate) const ANY_NODE: NodeId = 0;
 
 /// One message with its envelope.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,10 +49,10 @@ pub(crate) struct Frame {
 
 impl Frame {
     /// Creates a frame sent by the node with the given `identity`.
-    pub(crate) fn new(own: Identity, target: NodeId, id: u64, body: Body) -> Self {
+    pub(crate) fn new(identity: NodeIdentity, target: NodeId, id: u64, body: Body) -> Self {
         Self {
-            incarnation: own.incarnation,
-            sender: own.node_id,
+            incarnation: identity.incarnation,
+            sender: identity.node_id,
             target,
             id,
             body,
@@ -63,8 +63,8 @@ impl Frame {
 /// The payload of a frame: a request, a response or a connection control message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Body {
-    Request(Box<Request>),
-    Answer(Box<Result<Answer, Refusal>>),
+    Request(Box<PeerRequest>),
+    Answer(Box<Result<PeerResponse, PeerRejection>>),
     /// Sent by the accepting side to request a replacement for a connection that will soon be
     /// closed.
     Renew,
@@ -72,7 +72,7 @@ pub(crate) enum Body {
 
 /// A request from one key server to another.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum PeerRequest {
     /// Queries the peer's identity, optionally including the sender's own details.
     Hello(Option<Box<Introduction>>),
     Append(#[serde(with = "raft_layout")] AppendEntriesRequest<Types>),
@@ -80,7 +80,7 @@ pub(crate) enum Request {
     PreVote(#[serde(with = "raft_layout")] VoteRequest<Types>),
     TransferLeader(#[serde(with = "raft_layout")] TransferLeaderRequest<Types>),
     Snapshot(SnapshotChunk),
-    Propose(CommandOctets),
+    Propose(CommandBytes),
 }
 
 /// The sender's details, included in a hello request.
@@ -104,26 +104,26 @@ pub(crate) struct SnapshotChunk {
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
-    pub(crate) data: CommandOctets,
+    pub(crate) data: CommandBytes,
     pub(crate) last: bool,
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
-    Hello(Hello),
+pub(crate) enum PeerResponse {
+    Hello(HelloResponse),
     Append(#[serde(with = "raft_layout")] AppendEntriesResponse<Types>),
     Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     TransferLeader(#[serde(with = "raft_layout")] TransferLeaderResponse<Types>),
     /// Acknowledges a snapshot chunk. Only the last chunk's acknowledgement contains a response.
     Snapshot(#[serde(with = "raft_layout")] Option<SnapshotResponse<Types>>),
-    Propose(Result<Applied, ProposalRefusal>),
+    Propose(Result<AppliedCommand, ProposalFailure>),
 }
 
 /// The response to a hello request: the responding node's identity and cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct HelloResponse {
     pub node_id: NodeId,
     /// The node's name, addresses and priority.
     pub node: KeyServerNode,
@@ -138,16 +138,16 @@ pub struct Hello {
 
 /// The result of a command that was committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedCommand {
     /// Log index of the command.
     pub index: u64,
     /// Encoded result of applying the command.
-    pub outcome: OutcomeOctets,
+    pub outcome: OutcomeBytes,
 }
 
 /// The failure of a command that was forwarded to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProposalRefusal {
+pub enum ProposalFailure {
     /// The node is not the leader, so the command was not proposed.
     NotLeader,
     /// The command may or may not be committed later.
@@ -156,7 +156,7 @@ pub enum ProposalRefusal {
 
 /// The reason a peer rejected a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum PeerRejection {
     /// The two nodes belong to different clusters.
     #[error(
         "the peer belongs to incarnation {0}, which is a different Raft cluster; the state of two clusters cannot be merged"
@@ -188,12 +188,12 @@ pub enum Refusal {
 pub(crate) enum FrameError {
     #[error("connection failed")]
     Io(#[from] std::io::Error),
-    #[error("frame of {0} bytes exceeds the limit of {LONGEST}")]
+    #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_LEN}")]
     TooLong(usize),
-    #[error("frame transfer timed out after {} s", PATIENCE.as_secs())]
-    Late,
+    #[error("frame transfer timed out after {} s", FRAME_TIMEOUT.as_secs())]
+    TimedOut,
     #[error("memory limit for incoming frames exceeded; dropping the largest frame")]
-    TooMuch,
+    MemoryLimit,
     #[error("unsupported frame version {0}; expected {VERSION}")]
     Version(u8),
     #[error("cannot decode frame: {0}")]
@@ -204,7 +204,7 @@ pub(crate) enum FrameError {
 pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
     let body = Zeroizing::new(postcard::to_stdvec(frame)?);
     let length = body.len() + 1;
-    if length > LONGEST {
+    if length > MAX_FRAME_LEN {
         return Err(FrameError::TooLong(length));
     }
     let prefix = u32::try_from(length).map_err(|_| FrameError::TooLong(length))?;
@@ -221,30 +221,30 @@ pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
 /// them. There is no timeout while waiting for a frame to start.
 pub(crate) async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
-    admits: impl Fn(usize) -> bool,
+    reserve: impl Fn(usize) -> bool,
 ) -> Result<(Frame, usize), FrameError> {
-    read_within(PATIENCE, reader, admits).await
+    read_with_timeout(FRAME_TIMEOUT, reader, reserve).await
 }
 
-async fn read_within<R: AsyncRead + Unpin>(
-    patience: Duration,
+async fn read_with_timeout<R: AsyncRead + Unpin>(
+    timeout: Duration,
     reader: &mut R,
-    admits: impl Fn(usize) -> bool,
+    reserve: impl Fn(usize) -> bool,
 ) -> Result<(Frame, usize), FrameError> {
     let first = reader.read_u8().await?;
-    let (octets, length) = within(patience, async {
+    let (bytes, length) = with_timeout(timeout, async {
         let mut rest = [0; 3];
         reader.read_exact(&mut rest).await?;
         let [second, third, fourth] = rest;
         let length = u32::from_be_bytes([first, second, third, fourth]);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
-        if length > LONGEST {
+        if length > MAX_FRAME_LEN {
             return Err(FrameError::TooLong(length));
         }
-        Ok((arriving(reader, length, admits).await?, length))
+        Ok((read_body(reader, length, reserve).await?, length))
     })
     .await?;
-    match octets.split_first() {
+    match bytes.split_first() {
         Some((&VERSION, body)) => Ok((postcard::from_bytes(body)?, length + 4)),
         Some((version, _)) => Err(FrameError::Version(*version)),
         None => Err(FrameError::Version(0)),
@@ -253,46 +253,46 @@ async fn read_within<R: AsyncRead + Unpin>(
 
 /// Reads `length` bytes. After the initial allocation, the buffer is at most twice the size of the
 /// data received so far.
-async fn arriving<R: AsyncRead + Unpin>(
+async fn read_body<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
-    admits: impl Fn(usize) -> bool,
+    reserve: impl Fn(usize) -> bool,
 ) -> Result<Zeroizing<Vec<u8>>, FrameError> {
-    let mut octets = Zeroizing::new(Vec::new());
-    while octets.len() < length {
-        let here = octets.len();
-        let next = (here * 2).max(FIRST_STEP).min(length);
-        if !admits(next - here) {
-            return Err(FrameError::TooMuch);
+    let mut bytes = Zeroizing::new(Vec::new());
+    while bytes.len() < length {
+        let filled = bytes.len();
+        let next = (filled * 2).max(INITIAL_BUFFER_LEN).min(length);
+        if !reserve(next - filled) {
+            return Err(FrameError::MemoryLimit);
         }
         // Copy into a new buffer, because reallocating would leave behind a copy that is never
         // zeroized.
         let mut larger = Zeroizing::new(Vec::with_capacity(next));
-        larger.extend_from_slice(&octets);
+        larger.extend_from_slice(&bytes);
         larger.resize(next, 0);
         reader
-            .read_exact(larger.get_mut(here..).unwrap_or_default())
+            .read_exact(larger.get_mut(filled..).unwrap_or_default())
             .await?;
-        octets = larger;
+        bytes = larger;
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
-async fn within<T>(
-    patience: Duration,
-    work: impl Future<Output = Result<T, FrameError>>,
+async fn with_timeout<T>(
+    timeout: Duration,
+    future: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
-    let done = tokio::time::timeout(patience, work).await;
-    done.unwrap_or(Err(FrameError::Late))
+    let done = tokio::time::timeout(timeout, future).await;
+    done.unwrap_or(Err(FrameError::TimedOut))
 }
 
 /// Writes one encoded frame.
 pub(crate) async fn write<W: AsyncWrite + Unpin>(
     writer: &mut W,
-    octets: &[u8],
+    bytes: &[u8],
 ) -> Result<(), FrameError> {
-    within(PATIENCE, async {
-        writer.write_all(octets).await?;
+    with_timeout(FRAME_TIMEOUT, async {
+        writer.write_all(bytes).await?;
         Ok(writer.flush().await?)
     })
     .await
@@ -312,14 +312,17 @@ mod tests {
         Frame {
             incarnation: Some(Incarnation([3; 16])),
             sender: 1,
-            target: ANYONE,
+            target: ANY_NODE,
             id: 9,
-            body: Body::Request(Box::new(Request::Propose(CommandOctets::new(vec![5; 40])))),
+            body: Body::Request(Box::new(PeerRequest::Propose(CommandBytes::new(vec![
+                5;
+                40
+            ])))),
         }
     }
 
     /// Returns a sample of every message type.
-    fn one_of_each() -> Vec<Body> {
+    fn sample_messages() -> Vec<Body> {
         let position = |index| {
             LogId::new(
                 CommittedLeaderId {
@@ -338,14 +341,14 @@ mod tests {
         let membership = Membership::new(vec![BTreeSet::from([6])], nodes).expect("one voter");
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(CommandOctets::new(vec![7; 3])),
+            EntryPayload::Normal(CommandBytes::new(vec![7; 3])),
             EntryPayload::Membership(membership.clone()),
         ];
         let meta = SnapshotMeta {
             last_log_id: Some(position(8)),
             last_membership: StoredMembership::new(Some(position(1)), membership),
         };
-        let hello = Hello {
+        let hello = HelloResponse {
             node_id: 6,
             node: node.clone(),
             incarnation: Some(Incarnation([9; 16])),
@@ -358,8 +361,8 @@ mod tests {
             signing_keys: SigningKeys::from([("wan".to_owned(), "sha256:00".to_owned())]),
         };
         let requests = [
-            Request::Hello(Some(Box::new(introduction))),
-            Request::Append(AppendEntriesRequest {
+            PeerRequest::Hello(Some(Box::new(introduction))),
+            PeerRequest::Append(AppendEntriesRequest {
                 vote,
                 prev_log_id: Some(position(8)),
                 entries: payloads
@@ -371,40 +374,42 @@ mod tests {
                     .collect(),
                 leader_commit: None,
             }),
-            Request::Vote(VoteRequest::new(vote, Some(position(8)))),
-            Request::PreVote(VoteRequest::new(vote, None)),
-            Request::TransferLeader(TransferLeaderRequest::new(vote, 6, Some(position(8)))),
-            Request::Snapshot(SnapshotChunk {
+            PeerRequest::Vote(VoteRequest::new(vote, Some(position(8)))),
+            PeerRequest::PreVote(VoteRequest::new(vote, None)),
+            PeerRequest::TransferLeader(TransferLeaderRequest::new(vote, 6, Some(position(8)))),
+            PeerRequest::Snapshot(SnapshotChunk {
                 vote,
                 meta,
                 reserved: 0,
                 transfer: 1,
                 offset: 2,
-                data: CommandOctets::new(vec![7; 3]),
+                data: CommandBytes::new(vec![7; 3]),
                 last: true,
             }),
-            Request::Propose(CommandOctets::new(vec![7; 3])),
+            PeerRequest::Propose(CommandBytes::new(vec![7; 3])),
         ];
-        let answers = [
-            Answer::Hello(hello),
-            Answer::Append(AppendEntriesResponse::Success),
-            Answer::Append(AppendEntriesResponse::PartialSuccess(Some(position(8)))),
-            Answer::Append(AppendEntriesResponse::Conflict),
-            Answer::Append(AppendEntriesResponse::HigherVote(vote)),
-            Answer::Vote(VoteResponse::new(vote, Some(position(8)), true)),
-            Answer::PreVote(VoteResponse::new(vote, None, false)),
-            Answer::TransferLeader(Ok(())),
-            Answer::Snapshot(Some(SnapshotResponse::new(vote))),
-            Answer::Propose(Ok(Applied {
+        let responses = [
+            PeerResponse::Hello(hello),
+            PeerResponse::Append(AppendEntriesResponse::Success),
+            PeerResponse::Append(AppendEntriesResponse::PartialSuccess(Some(position(8)))),
+            PeerResponse::Append(AppendEntriesResponse::Conflict),
+            PeerResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+            PeerResponse::Vote(VoteResponse::new(vote, Some(position(8)), true)),
+            PeerResponse::PreVote(VoteResponse::new(vote, None, false)),
+            PeerResponse::TransferLeader(Ok(())),
+            PeerResponse::Snapshot(Some(SnapshotResponse::new(vote))),
+            PeerResponse::Propose(Ok(AppliedCommand {
                 index: 9,
-                outcome: OutcomeOctets::new(vec![7; 3]),
+                outcome: OutcomeBytes::new(vec![7; 3]),
             })),
-            Answer::Propose(Err(ProposalRefusal::NotLeader)),
+            PeerResponse::Propose(Err(ProposalFailure::NotLeader)),
         ];
         let requests = requests.into_iter().map(Box::new).map(Body::Request);
-        let answers = answers.into_iter().map(|it| Body::Answer(Box::new(Ok(it))));
-        let refused = Body::Answer(Box::new(Err(Refusal::Removed)));
-        let others = [refused, Body::Renew];
+        let responses = responses
+            .into_iter()
+            .map(|it| Body::Answer(Box::new(Ok(it))));
+        let rejected = Body::Answer(Box::new(Err(PeerRejection::Removed)));
+        let others = [rejected, Body::Renew];
         let not_transferred = [
             TransferLeaderError::VoteChanged {
                 expected: vote,
@@ -415,96 +420,106 @@ mod tests {
                 actual: None,
             },
         ]
-        .map(|error| Body::Answer(Box::new(Ok(Answer::TransferLeader(Err(error))))));
+        .map(|error| Body::Answer(Box::new(Ok(PeerResponse::TransferLeader(Err(error))))));
         requests
-            .chain(answers)
+            .chain(responses)
             .chain(others)
             .chain(not_transferred)
             .collect()
     }
 
     #[test]
-    fn key_servers_of_other_releases_read_every_message() {
-        let written: String = one_of_each()
+    fn wire_format_matches_golden_file() {
+        let written: String = sample_messages()
             .into_iter()
             .map(|body| {
-                let octets = encode(&Frame { body, ..frame() }).expect("encodes");
-                hex::encode(octets.as_slice()) + "\n"
+                let bytes = encode(&Frame { body, ..frame() }).expect("encodes");
+                hex::encode(bytes.as_slice()) + "\n"
             })
             .collect();
         assert_eq!(written, include_str!("frames.txt"));
-        for (line, body) in written.lines().zip(one_of_each()) {
-            let octets = hex::decode(line).expect("hexadecimal");
-            let read: Frame = postcard::from_bytes(&octets[5..]).expect("decodes");
+        for (line, body) in written.lines().zip(sample_messages()) {
+            let bytes = hex::decode(line).expect("hexadecimal");
+            let read: Frame = postcard::from_bytes(&bytes[5..]).expect("decodes");
             assert_eq!(format!("{:?}", read.body), format!("{body:?}"));
         }
     }
 
     #[tokio::test]
-    async fn a_frame_survives_the_wire() {
-        let octets = encode(&frame()).expect("encodes");
-        let (read, length) = read(&mut octets.as_slice(), |_| true)
+    async fn frame_round_trips() {
+        let bytes = encode(&frame()).expect("encodes");
+        let (read, length) = read(&mut bytes.as_slice(), |_| true)
             .await
             .expect("decodes");
         assert_eq!(format!("{read:?}"), format!("{:?}", frame()));
-        assert_eq!(length, octets.len());
+        assert_eq!(length, bytes.len());
     }
 
     #[tokio::test]
-    async fn an_unknown_version_and_an_absurd_length_are_refused() {
-        let mut octets = encode(&frame()).expect("encodes");
-        octets[4] = 9;
+    async fn rejects_unknown_version_and_oversized_length() {
+        let mut bytes = encode(&frame()).expect("encodes");
+        bytes[4] = 9;
         assert!(matches!(
-            read(&mut octets.as_slice(), |_| true).await,
+            read(&mut bytes.as_slice(), |_| true).await,
             Err(FrameError::Version(9))
         ));
-        octets[0] = 0xff;
+        bytes[0] = 0xff;
         assert!(matches!(
-            read(&mut octets.as_slice(), |_| true).await,
+            read(&mut bytes.as_slice(), |_| true).await,
             Err(FrameError::TooLong(_))
         ));
     }
 
     #[tokio::test]
-    async fn a_truncated_frame_is_an_error_and_no_panic() {
-        let octets = encode(&frame()).expect("encodes");
-        for length in 0..octets.len() {
-            assert!(read(&mut &octets[..length], |_| true).await.is_err());
+    async fn rejects_truncated_frame() {
+        let bytes = encode(&frame()).expect("encodes");
+        for length in 0..bytes.len() {
+            assert!(read(&mut &bytes[..length], |_| true).await.is_err());
         }
     }
 
     #[tokio::test]
-    async fn a_frame_has_a_deadline_and_the_time_before_it_has_none() {
-        let octets = encode(&frame()).expect("encodes");
+    async fn timeout_starts_at_first_byte_of_frame() {
+        let bytes = encode(&frame()).expect("encodes");
         let (mut ours, mut theirs) = tokio::io::duplex(1024);
         let later = async {
             for _ in 0..9 {
                 tokio::task::yield_now().await;
             }
-            theirs.write_all(&octets).await.expect("written");
+            theirs.write_all(&bytes).await.expect("written");
         };
         // A zero timeout is enough when the whole frame arrives at once.
-        let reading = read_within(Duration::ZERO, &mut ours, |_| true);
+        let reading = read_with_timeout(Duration::ZERO, &mut ours, |_| true);
         let (whole, ()) = tokio::join!(reading, later);
         assert!(whole.is_ok(), "{whole:?}");
-        theirs.write_all(&octets[..9]).await.expect("written");
-        let part = read_within(Duration::ZERO, &mut ours, |_| true).await;
-        assert!(matches!(part, Err(FrameError::Late)), "{part:?}");
+        theirs.write_all(&bytes[..9]).await.expect("written");
+        let part = read_with_timeout(Duration::ZERO, &mut ours, |_| true).await;
+        assert!(matches!(part, Err(FrameError::TimedOut)), "{part:?}");
     }
 
     #[tokio::test]
-    async fn memory_is_asked_for_only_as_octets_arrive() {
-        let there = 3 * FIRST_STEP;
-        let mut octets = u32::try_from(LONGEST).expect("fits").to_be_bytes().to_vec();
-        octets.resize(4 + there, 0);
-        let taken = std::cell::Cell::new(0);
-        let admits = |more| {
-            taken.set(taken.get() + more);
+    async fn memory_is_reserved_only_as_bytes_arrive() {
+        let available = 3 * INITIAL_BUFFER_LEN;
+        let mut bytes = u32::try_from(MAX_FRAME_LEN)
+            .expect("fits")
+            .to_be_bytes()
+            .to_vec();
+        bytes.resize(4 + available, 0);
+        let reserved_len = std::cell::Cell::new(0);
+        let reserve = |more| {
+            reserved_len.set(reserved_len.get() + more);
             true
         };
-        assert!(read(&mut octets.as_slice(), admits).await.is_err());
-        assert!(taken.get() <= 2 * there, "{}", taken.get());
-        let refused = read(&mut octets.as_slice(), |more| more <= FIRST_STEP).await;
-        assert!(matches!(refused, Err(FrameError::TooMuch)), "{refused:?}");
+        assert!(read(&mut bytes.as_slice(), reserve).await.is_err());
+        assert!(
+            reserved_len.get() <= 2 * available,
+            "{}",
+            reserved_len.get()
+        );
+        let rejected = read(&mut bytes.as_slice(), |more| more <= INITIAL_BUFFER_LEN).await;
+        assert!(
+            matches!(rejected, Err(FrameError::MemoryLimit)),
+            "{rejected:?}"
+        );
     }
 }

@@ -9,28 +9,28 @@ use tokio::task::JoinSet;
 
 /// Delay before the next address is tried in parallel. An attempt to an unresponsive address takes
 /// minutes to fail and must not block the remaining addresses.
-const HEAD_START: Duration = Duration::from_millis(200);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the first connection that succeeds. Attempts start in the order of `addresses` and run
 /// concurrently (RFC 8305 §5).
-pub(super) async fn reach(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut left = addresses.iter().copied();
+pub(super) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let mut remaining = addresses.iter().copied();
     let mut attempts = JoinSet::new();
-    let mut refusal = io::Error::new(
+    let mut last_error = io::Error::new(
         io::ErrorKind::NotFound,
         "the host name resolved to no addresses",
     );
     loop {
-        if let Some(address) = left.next() {
+        if let Some(address) = remaining.next() {
             attempts.spawn(TcpStream::connect(address));
         }
         tokio::select! {
-            Some(ended) = attempts.join_next() => match ended? {
+            Some(result) = attempts.join_next() => match result? {
                 Ok(stream) => return Ok(stream),
-                Err(error) => refusal = error,
+                Err(error) => last_error = error,
             },
-            () = tokio::time::sleep(HEAD_START), if left.len() > 0 => {}
-            else => return Err(refusal),
+            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if remaining.len() > 0 => {}
+            else => return Err(last_error),
         }
     }
 }
@@ -44,7 +44,7 @@ mod tests {
 
     /// Returns an address at which connection attempts hang because the listen backlog is full.
     /// This lasts until the second return value is dropped.
-    async fn silent() -> (SocketAddr, impl Sized) {
+    async fn unresponsive_address() -> (SocketAddr, impl Sized) {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket
             .bind(SocketAddr::from(([127, 0, 0, 1], 0)))
@@ -59,24 +59,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_silent_does_not_hide_the_next_one() {
-        let (first, _queue) = silent().await;
+    async fn unresponsive_address_does_not_block_next_address() {
+        let (first, _queue) = unresponsive_address().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let second = listener.local_addr().expect("bound");
         let both = [first, second];
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, reach(&both)).await;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect_any(&both)).await;
         let stream = stream.expect("connects within CONNECT_TIMEOUT");
         assert_eq!(stream.expect("connected").peer_addr().ok(), Some(second));
     }
 
     #[tokio::test]
-    async fn what_the_last_address_said_is_told_when_none_answers() {
+    async fn returns_last_error_when_all_addresses_fail() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let closed = listener.local_addr().expect("bound");
         drop(listener);
-        let refused = reach(&[closed, closed]).await.expect_err("closed");
+        let refused = connect_any(&[closed, closed]).await.expect_err("closed");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-        let unknown = reach(&[]).await.expect_err("nowhere");
+        let unknown = connect_any(&[]).await.expect_err("nowhere");
         assert_eq!(unknown.kind(), io::ErrorKind::NotFound);
     }
 }

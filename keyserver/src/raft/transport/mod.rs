@@ -13,10 +13,10 @@ mod resolver;
 mod stats;
 
 pub use connection::CallError;
-pub(crate) use frame::{Answer, Request};
-pub use frame::{Applied, Hello, Introduction, ProposalRefusal, Refusal};
+pub use frame::{AppliedCommand, HelloResponse, Introduction, PeerRejection, ProposalFailure};
+pub(crate) use frame::{PeerRequest, PeerResponse};
 pub use network::{Client, Network};
 pub use peers::Peers;
-pub(crate) use persistent_connection::Lane;
-pub use pre_vote_log::Heard;
-pub use stats::{Exchanged, Meters};
+pub(crate) use persistent_connection::Channel;
+pub use pre_vote_log::LeaderContact;
+pub use stats::{TrafficCounters, TrafficStats};

@@ -15,16 +15,16 @@ use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
 
 use super::connection::CallError;
-use super::frame::{Answer, Request, SnapshotChunk};
-use super::peers::{Peers, unexpected};
-use super::persistent_connection::Lane;
-use super::pre_vote_log::{Heard, PreVoteLog};
+use super::frame::{PeerRequest, PeerResponse, SnapshotChunk};
+use super::peers::{Peers, unexpected_response};
+use super::persistent_connection::Channel;
+use super::pre_vote_log::{LeaderContact, PreVoteLog};
 use crate::raft::Witnesses;
 use crate::raft_types::{
-    CommandOctets, KeyServerNode, NodeId, Snapshot, SnapshotOctets, Types, Vote,
+    CommandBytes, KeyServerNode, NodeId, Snapshot, SnapshotBytes, Types, Vote,
 };
 
-const CHUNK: usize = 1 << 20;
+const SNAPSHOT_CHUNK_LEN: usize = 1 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum timeout for a log append. An append waits for the follower's disk, and a slow disk must
 /// not be mistaken for a failed peer.
@@ -34,7 +34,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct Network {
     peers: Peers,
-    own: NodeId,
+    own_id: NodeId,
     pre_vote_log: PreVoteLog,
     witnesses: Witnesses,
 }
@@ -44,25 +44,25 @@ impl Network {
     /// from the leader.
     pub fn new(
         peers: Peers,
-        own: NodeId,
-        heard: watch::Receiver<Option<Heard>>,
+        own_id: NodeId,
+        leader_contact: watch::Receiver<Option<LeaderContact>>,
         witnesses: Witnesses,
     ) -> Self {
-        let pre_vote_log = PreVoteLog::new(heard);
+        let pre_vote_log = PreVoteLog::new(leader_contact);
         Self {
             peers,
-            own,
+            own_id,
             pre_vote_log,
             witnesses,
         }
     }
 
-    fn client(&self, target: NodeId, node: &KeyServerNode, append: Lane) -> Client {
+    fn client(&self, target: NodeId, node: &KeyServerNode, append_channel: Channel) -> Client {
         Client {
             network: self.clone(),
             target,
             node: node.clone(),
-            append,
+            append_channel,
         }
     }
 }
@@ -71,11 +71,11 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: NodeId, node: &KeyServerNode) -> Client {
-        self.client(target, node, Lane::Log)
+        self.client(target, node, Channel::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &KeyServerNode) -> Client {
-        self.client(target, node, Lane::Control)
+        self.client(target, node, Channel::Control)
     }
 }
 
@@ -84,27 +84,29 @@ pub struct Client {
     network: Network,
     target: NodeId,
     node: KeyServerNode,
-    append: Lane,
+    append_channel: Channel,
 }
 
 impl Client {
     async fn call(
         &self,
         action: RPCTypes,
-        lane: Lane,
-        request: Request,
+        channel: Channel,
+        request: PeerRequest,
         timeout: Duration,
-    ) -> Result<Answer, RPCError<Types>> {
+    ) -> Result<PeerResponse, RPCError<Types>> {
         let (peers, address) = (&self.network.peers, &self.node.raft_address);
-        let answer = peers.call(address, lane, self.target, request, timeout);
-        answer.await.map_err(|error| self.failed(action, error))
+        let response = peers.call(address, channel, self.target, request, timeout);
+        response
+            .await
+            .map_err(|error| self.to_rpc_error(action, error))
     }
 
-    fn failed(&self, action: RPCTypes, error: CallError) -> RPCError<Types> {
+    fn to_rpc_error(&self, action: RPCTypes, error: CallError) -> RPCError<Types> {
         match error {
             CallError::TimedOut(timeout) => RPCError::Timeout(Timeout {
                 action,
-                id: self.network.own,
+                id: self.network.own_id,
                 target: self.target,
                 timeout,
             }),
@@ -112,10 +114,10 @@ impl Client {
             // Report `Unreachable` so that openraft backs off, because an immediate retry would
             // fail too.
             CallError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
-            CallError::Refused(ref refusal) => {
+            CallError::Rejected(ref rejection) => {
                 self.network
                     .peers
-                    .say_refused(&self.node.raft_address, refusal);
+                    .log_rejection(&self.node.raft_address, rejection);
                 RPCError::Unreachable(Unreachable::new(&error))
             }
         }
@@ -123,22 +125,27 @@ impl Client {
 }
 
 impl RaftNetworkV2<Types> for Client {
-    type SnapshotData = SnapshotOctets;
+    type SnapshotData = SnapshotBytes;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let timeout = match self.append {
-            Lane::Log => option.hard_ttl().max(APPEND_TIMEOUT),
-            Lane::Control | Lane::Snapshot | Lane::Proposals => option.soft_ttl(),
+        let timeout = match self.append_channel {
+            Channel::Log => option.hard_ttl().max(APPEND_TIMEOUT),
+            Channel::Control | Channel::Snapshot | Channel::Proposals => option.soft_ttl(),
         };
-        let request = Request::Append(rpc);
-        let answer = self.call(RPCTypes::AppendEntries, self.append, request, timeout);
-        match answer.await? {
-            Answer::Append(answer) => Ok(answer),
-            _ => Err(of_another_kind()),
+        let request = PeerRequest::Append(rpc);
+        let response = self.call(
+            RPCTypes::AppendEntries,
+            self.append_channel,
+            request,
+            timeout,
+        );
+        match response.await? {
+            PeerResponse::Append(response) => Ok(response),
+            _ => Err(unexpected_response_error()),
         }
     }
 
@@ -149,13 +156,13 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let term = rpc.vote.leader_id.term;
         if !rpc.leadership_transfer {
-            self.network.pre_vote_log.elects(term);
+            self.network.pre_vote_log.record_election(term);
         }
-        let (request, timeout) = (Request::Vote(rpc), option.soft_ttl());
-        let answer = self.call(RPCTypes::Vote, Lane::Control, request, timeout);
-        let response = match answer.await {
-            Ok(Answer::Vote(answer)) => Ok(answer),
-            Ok(_) => Err(of_another_kind()),
+        let (request, timeout) = (PeerRequest::Vote(rpc), option.soft_ttl());
+        let reply = self.call(RPCTypes::Vote, Channel::Control, request, timeout);
+        let response = match reply.await {
+            Ok(PeerResponse::Vote(reply)) => Ok(reply),
+            Ok(_) => Err(unexpected_response_error()),
             Err(error) => Err(error),
         };
         let witnesses = &self.network.witnesses;
@@ -169,14 +176,14 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let log = &self.network.pre_vote_log;
-        log.asks(self.target, &self.node);
-        let (request, timeout) = (Request::PreVote(rpc), option.soft_ttl());
-        let answer = self.call(RPCTypes::Vote, Lane::Control, request, timeout);
-        let Answer::PreVote(answer) = answer.await? else {
-            return Err(of_another_kind());
+        log.record_request(self.target, &self.node);
+        let (request, timeout) = (PeerRequest::PreVote(rpc), option.soft_ttl());
+        let response = self.call(RPCTypes::Vote, Channel::Control, request, timeout);
+        let PeerResponse::PreVote(response) = response.await? else {
+            return Err(unexpected_response_error());
         };
-        log.answered(&self.node.name, answer.vote_granted);
-        Ok(answer)
+        log.record_response(&self.node.name, response.vote_granted);
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -187,27 +194,27 @@ impl RaftNetworkV2<Types> for Client {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let transfer = u64::from_be_bytes(runtime::entropy::bytes());
-        let octets = snapshot.snapshot.as_slice();
+        let bytes = snapshot.snapshot.as_slice();
         let send = async {
             let mut offset = 0;
             loop {
-                let end = octets.len().min(offset + CHUNK);
-                let last = end == octets.len();
+                let end = bytes.len().min(offset + SNAPSHOT_CHUNK_LEN);
+                let last = end == bytes.len();
                 let chunk = SnapshotChunk {
                     vote,
                     meta: snapshot.meta.clone(),
                     reserved: 0,
                     transfer,
                     offset: offset as u64,
-                    data: CommandOctets::new(octets.get(offset..end).unwrap_or_default().to_vec()),
+                    data: CommandBytes::new(bytes.get(offset..end).unwrap_or_default().to_vec()),
                     last,
                 };
-                let (action, request) = (RPCTypes::InstallSnapshot, Request::Snapshot(chunk));
-                let answer = self.call(action, Lane::Snapshot, request, CHUNK_TIMEOUT);
-                match answer.await? {
-                    Answer::Snapshot(Some(answer)) if last => return Ok(answer),
-                    Answer::Snapshot(None) if !last => offset = end,
-                    _ => return Err(of_another_kind().into()),
+                let (action, request) = (RPCTypes::InstallSnapshot, PeerRequest::Snapshot(chunk));
+                let response = self.call(action, Channel::Snapshot, request, CHUNK_TIMEOUT);
+                match response.await? {
+                    PeerResponse::Snapshot(Some(response)) if last => return Ok(response),
+                    PeerResponse::Snapshot(None) if !last => offset = end,
+                    _ => return Err(unexpected_response_error().into()),
                 }
             }
         };
@@ -222,15 +229,15 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let (request, timeout) = (Request::TransferLeader(request), option.soft_ttl());
-        let answer = self.call(RPCTypes::TransferLeader, Lane::Control, request, timeout);
-        match answer.await? {
-            Answer::TransferLeader(answer) => Ok(answer),
-            _ => Err(of_another_kind()),
+        let (request, timeout) = (PeerRequest::TransferLeader(request), option.soft_ttl());
+        let response = self.call(RPCTypes::TransferLeader, Channel::Control, request, timeout);
+        match response.await? {
+            PeerResponse::TransferLeader(response) => Ok(response),
+            _ => Err(unexpected_response_error()),
         }
     }
 }
 
-fn of_another_kind() -> RPCError<Types> {
-    RPCError::Network(NetworkError::new(&unexpected()))
+fn unexpected_response_error() -> RPCError<Types> {
+    RPCError::Network(NetworkError::new(&unexpected_response()))
 }

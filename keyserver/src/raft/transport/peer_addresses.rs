@@ -11,18 +11,18 @@ use std::sync::{Arc, Mutex};
 use runtime::lock;
 
 /// Maximum number of tracked peers. A cluster has at most eight key servers.
-const MOST: usize = 16;
+const MAX_ENTRIES: usize = 16;
 
 /// The last observed source IP address of each peer, keyed by its Raft `host:port`. Clones share
 /// the map.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
+pub(crate) struct PeerAddresses(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 
-impl Sightings {
+impl PeerAddresses {
     /// Records that the peer advertising `endpoint` connected from `source`.
-    pub(crate) fn note(&self, endpoint: &str, source: IpAddr) {
+    pub(crate) fn record(&self, endpoint: &str, source: IpAddr) {
         let mut seen = lock(&self.0);
-        if seen.len() >= MOST && !seen.contains_key(endpoint) {
+        if seen.len() >= MAX_ENTRIES && !seen.contains_key(endpoint) {
             seen.pop_first();
         }
         seen.insert(endpoint.to_owned(), source.to_canonical());
@@ -42,18 +42,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_where_its_key_server_last_spoke_from() {
-        let sightings = Sightings::default();
+    fn returns_last_observed_address() {
+        let addresses = PeerAddresses::default();
         let endpoint = "ks-1.ks.getvpn.svc:9443";
-        assert_eq!(sightings.address(endpoint), None);
+        assert_eq!(addresses.address(endpoint), None);
         for source in ["10.0.0.7", "::ffff:10.0.0.8"] {
-            sightings.note(endpoint, source.parse().expect("an address"));
+            addresses.record(endpoint, source.parse().expect("an address"));
         }
-        let known = sightings.address(endpoint);
+        let known = addresses.address(endpoint);
         assert_eq!(known, Some("10.0.0.8:9443".parse().expect("an address")));
-        for other in 0..2 * MOST {
-            sightings.note(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));
+        for other in 0..2 * MAX_ENTRIES {
+            addresses.record(&format!("ks-{other}:9443"), IpAddr::from([10, 0, 1, 1]));
         }
-        assert_eq!(sightings.0.lock().expect("no panic").len(), MOST);
+        assert_eq!(addresses.0.lock().expect("no panic").len(), MAX_ENTRIES);
     }
 }

@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use runtime::lock;
-use runtime::tell;
+use runtime::log_event;
 use rustls::ClientConfig;
 use tokio::sync::watch;
 
 use super::connection::CallError;
-use super::frame::{ANYONE, Answer, Hello, Introduction, Refusal, Request};
-use super::peer_addresses::Sightings;
-use super::persistent_connection::{Lane, PersistentConnection, State};
+use super::frame::{
+    ANY_NODE, HelloResponse, Introduction, PeerRejection, PeerRequest, PeerResponse,
+};
+use super::peer_addresses::PeerAddresses;
+use super::persistent_connection::{Channel, ConnectionState, PersistentConnection};
 use super::resolver::Resolver;
-use super::stats::Meters;
+use super::stats::TrafficCounters;
 use crate::messages;
 use crate::raft_types::NodeId;
 use crate::storage::Store;
@@ -31,13 +33,13 @@ struct Shared {
     tls: watch::Receiver<Arc<ClientConfig>>,
     /// Counter of connections that were replaced before they expired.
     renewed: Counter,
-    meters: Meters,
-    sightings: Sightings,
+    traffic: TrafficCounters,
+    peer_addresses: PeerAddresses,
     /// This key server's details, sent in hello requests.
     introduction: Mutex<Option<Introduction>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
-    refusals: Mutex<HashMap<String, String>>,
-    links: Mutex<HashMap<(String, Lane), PersistentConnection>>,
+    logged_rejections: Mutex<HashMap<String, String>>,
+    connections: Mutex<HashMap<(String, Channel), PersistentConnection>>,
 }
 
 impl Peers {
@@ -49,55 +51,59 @@ impl Peers {
             store,
             tls,
             renewed,
-            meters: Meters::default(),
-            sightings: Sightings::default(),
+            traffic: TrafficCounters::default(),
+            peer_addresses: PeerAddresses::default(),
             introduction: Mutex::default(),
-            refusals: Mutex::default(),
-            links: Mutex::default(),
+            logged_rejections: Mutex::default(),
+            connections: Mutex::default(),
         }))
     }
 
     /// Returns the per-peer traffic counters.
-    pub fn meters(&self) -> Meters {
-        self.0.meters.clone()
+    pub fn traffic(&self) -> TrafficCounters {
+        self.0.traffic.clone()
     }
 
     /// Returns the last observed source addresses of peers.
-    pub(crate) fn sightings(&self) -> Sightings {
-        self.0.sightings.clone()
+    pub(crate) fn peer_addresses(&self) -> PeerAddresses {
+        self.0.peer_addresses.clone()
     }
 
     /// Sets the details of this key server that are included in hello requests.
-    pub fn introduce(&self, introduction: Introduction) {
+    pub fn set_introduction(&self, introduction: Introduction) {
         *lock(&self.0.introduction) = Some(introduction);
     }
 
     /// Logs that the peer at `address` rejected this key server, unless the same reason was logged
     /// last time.
-    pub(crate) fn say_refused(&self, address: &str, refusal: &Refusal) {
-        let words = refusal.to_string();
-        let mut said = lock(&self.0.refusals);
-        if said.get(address) != Some(&words) {
-            tell!(&messages::REFUSED_BY_PEER, peer = address, %refusal);
-            said.insert(address.to_owned(), words);
+    pub(crate) fn log_rejection(&self, address: &str, refusal: &PeerRejection) {
+        let message = refusal.to_string();
+        let mut logged = lock(&self.0.logged_rejections);
+        if logged.get(address) != Some(&message) {
+            log_event!(&messages::REJECTED_BY_PEER, peer = address, %refusal);
+            logged.insert(address.to_owned(), message);
         }
     }
 
     /// Queries the identity of the node at `address`.
-    pub async fn hello(&self, address: &str, timeout: Duration) -> Result<Hello, CallError> {
+    pub async fn hello(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<HelloResponse, CallError> {
         let introduction = lock(&self.0.introduction).clone();
-        let request = Request::Hello(introduction.map(Box::new));
-        let answer = self.call(address, Lane::Control, ANYONE, request, timeout);
-        match answer.await? {
-            Answer::Hello(hello) => Ok(hello),
-            _ => Err(unexpected()),
+        let request = PeerRequest::Hello(introduction.map(Box::new));
+        let response = self.call(address, Channel::Control, ANY_NODE, request, timeout);
+        match response.await? {
+            PeerResponse::Hello(hello) => Ok(hello),
+            _ => Err(unexpected_response()),
         }
     }
 
     /// Closes the connections to every address that is not among `addresses`.
     pub fn retain(&self, addresses: &BTreeSet<String>) {
-        lock(&self.0.refusals).retain(|address, _| addresses.contains(address));
-        lock(&self.0.links).retain(|(address, _), _| addresses.contains(address));
+        lock(&self.0.logged_rejections).retain(|address, _| addresses.contains(address));
+        lock(&self.0.connections).retain(|(address, _), _| addresses.contains(address));
     }
 
     pub fn close(&self) {
@@ -107,43 +113,45 @@ impl Peers {
     pub(crate) async fn call(
         &self,
         address: &str,
-        lane: Lane,
+        channel: Channel,
         target: NodeId,
-        request: Request,
+        request: PeerRequest,
         timeout: Duration,
-    ) -> Result<Answer, CallError> {
+    ) -> Result<PeerResponse, CallError> {
         let started = runtime::clock::now();
-        let mut state = self.link(address, lane);
+        let mut state = self.get_or_connect(address, channel);
         // Wait for the first connection attempt to finish, but fail immediately if the connection
         // is known to be down.
-        let connected = state.wait_for(|state| !matches!(state, State::Connecting));
+        let connected = state.wait_for(|state| !matches!(state, ConnectionState::Connecting));
         let connection = match tokio::time::timeout(timeout, connected).await {
             Ok(Ok(state)) => match &*state {
-                State::Up(connection) => Ok(connection.clone()),
-                State::Down(why) => Err(why.clone()),
-                State::Connecting => Err("still connecting".to_owned()),
+                ConnectionState::Up(connection) => Ok(connection.clone()),
+                ConnectionState::Down(reason) => Err(reason.clone()),
+                ConnectionState::Connecting => Err("still connecting".to_owned()),
             },
             Ok(Err(_)) => Err("closed".to_owned()),
             Err(_) => Err("still connecting".to_owned()),
         };
         let connection = connection.map_err(CallError::Unreachable)?;
-        let own = self.0.store.identity();
-        let left = timeout.saturating_sub(runtime::clock::now().duration_since(started));
-        connection.call(own, target, request, left).await
+        let identity = self.0.store.identity();
+        let remaining = timeout.saturating_sub(runtime::clock::now().duration_since(started));
+        connection.call(identity, target, request, remaining).await
     }
 
-    fn link(&self, address: &str, lane: Lane) -> watch::Receiver<State> {
-        let mut links = lock(&self.0.links);
-        let link = links.entry((address.to_owned(), lane)).or_insert_with(|| {
-            let resolver = Resolver::new(address, self.sightings());
-            let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());
-            let meter = self.0.meters.of(address);
-            PersistentConnection::start(address, lane, resolver, tls, renewed, meter)
-        });
-        link.state.clone()
+    fn get_or_connect(&self, address: &str, channel: Channel) -> watch::Receiver<ConnectionState> {
+        let mut connections = lock(&self.0.connections);
+        let connection = connections
+            .entry((address.to_owned(), channel))
+            .or_insert_with(|| {
+                let resolver = Resolver::new(address, self.peer_addresses());
+                let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());
+                let counter = self.0.traffic.for_peer(address);
+                PersistentConnection::start(address, channel, resolver, tls, renewed, counter)
+            });
+        connection.state.clone()
     }
 }
 
-pub(crate) fn unexpected() -> CallError {
+pub(crate) fn unexpected_response() -> CallError {
     CallError::Closed("the response type does not match the request".to_owned())
 }

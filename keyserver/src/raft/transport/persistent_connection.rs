@@ -12,22 +12,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
-use runtime::tell;
+use runtime::log_event;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
-use super::connection::{Connection, prepare};
-use super::happy_eyeballs::reach;
+use super::connection::{Connection, configure_socket};
+use super::happy_eyeballs::connect_any;
 use super::resolver::Resolver;
-use super::stats::Meter;
+use super::stats::TrafficCounter;
 use crate::{certificates, messages};
 
 /// A class of Raft traffic that has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
+pub(crate) enum Channel {
     /// Votes, heartbeats, leadership transfer, hello.
     Control,
     Log,
@@ -38,15 +38,15 @@ pub(crate) enum Lane {
 
 /// Combined timeout for the DNS lookup, TCP connect and TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a connection may stay open after the credentials it was established with are replaced.
 /// Kubernetes can take two minutes to propagate a Secret to every node.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
+pub(crate) const CREDENTIAL_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// The state of a persistent connection.
 #[derive(Clone)]
-pub(super) enum State {
+pub(super) enum ConnectionState {
     Connecting,
     Up(Arc<Connection>),
     Down(String),
@@ -55,8 +55,8 @@ pub(super) enum State {
 /// An automatically reconnecting connection to one peer for one traffic class. It is closed on
 /// drop.
 pub(super) struct PersistentConnection {
-    pub(super) state: watch::Receiver<State>,
-    keeper: JoinHandle<()>,
+    pub(super) state: watch::Receiver<ConnectionState>,
+    task: JoinHandle<()>,
 }
 
 impl PersistentConnection {
@@ -65,109 +65,109 @@ impl PersistentConnection {
     /// and `counter` counts the traffic.
     pub(super) fn start(
         address: &str,
-        lane: Lane,
+        channel: Channel,
         resolver: Resolver,
         tls: watch::Receiver<Arc<ClientConfig>>,
         renewed: Counter,
-        meter: Arc<Meter>,
+        counter: Arc<TrafficCounter>,
     ) -> Self {
-        let (sender, state) = watch::channel(State::Connecting);
-        let keeper = Keeper {
+        let (sender, state) = watch::channel(ConnectionState::Connecting);
+        let task = ConnectionTask {
             address: address.to_owned(),
-            lane,
+            channel,
             tls,
             renewed,
-            meter,
+            counter,
             state: sender,
             resolver,
-            pause: FIRST_PAUSE,
-            said: None,
+            backoff: INITIAL_BACKOFF,
+            logged_reachable: None,
         };
         Self {
             state,
-            keeper: tokio::spawn(keeper.run()),
+            task: tokio::spawn(task.run()),
         }
     }
 }
 
 impl Drop for PersistentConnection {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.task.abort();
     }
 }
 
 /// An authenticated connection and its deadline, which is no later than the expiry of the peer's
 /// certificate.
-struct Proven {
+struct AuthenticatedConnection {
     connection: Arc<Connection>,
-    ends: Instant,
+    expires_at: Instant,
 }
 
-struct Keeper {
+struct ConnectionTask {
     address: String,
-    lane: Lane,
+    channel: Channel,
     tls: watch::Receiver<Arc<ClientConfig>>,
     renewed: Counter,
-    meter: Arc<Meter>,
-    state: watch::Sender<State>,
+    counter: Arc<TrafficCounter>,
+    state: watch::Sender<ConnectionState>,
     resolver: Resolver,
-    pause: Duration,
+    backoff: Duration,
     /// The reachability that was last logged. Only the control channel logs it, and only on a
     /// change.
-    said: Option<bool>,
+    logged_reachable: Option<bool>,
 }
 
-impl Keeper {
+impl ConnectionTask {
     async fn run(mut self) {
         loop {
             let why = match self.connect().await {
-                Ok(proven) => self.hold(proven).await,
+                Ok(authenticated) => self.maintain(authenticated).await,
                 Err(why) => why,
             };
-            self.say(false, &why);
-            self.state.send_replace(State::Down(why));
-            self.rest().await;
+            self.log_reachability(false, &why);
+            self.state.send_replace(ConnectionState::Down(why));
+            self.back_off().await;
         }
     }
 
     /// Publishes `current` and replaces it whenever renewal is needed. Returns the reason when a
     /// connection closes without a replacement.
-    async fn hold(&mut self, mut current: Proven) -> String {
+    async fn maintain(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
-            self.pause = FIRST_PAUSE;
+            self.backoff = INITIAL_BACKOFF;
             self.state
-                .send_replace(State::Up(current.connection.clone()));
-            self.say(true, "");
+                .send_replace(ConnectionState::Up(current.connection.clone()));
+            self.log_reachability(true, "");
             let cause = tokio::select! {
-                why = end_of(&current) => return why,
-                () = current.connection.renewal_asked() => "requested by the peer",
-                () = changed(&mut self.tls) => {
-                    current.ends = current.ends.min(runtime::clock::now() + PATIENCE);
+                why = wait_for_close(&current) => return why,
+                () = current.connection.renewal_requested() => "requested by the peer",
+                () = wait_for_new_credentials(&mut self.tls) => {
+                    current.expires_at = current.expires_at.min(runtime::clock::now() + CREDENTIAL_GRACE_PERIOD);
                     "new credentials"
                 }
             };
             let next = tokio::select! {
-                why = end_of(&current) => return why,
-                next = self.connect_at_last() => next,
+                why = wait_for_close(&current) => return why,
+                next = self.connect_with_retry() => next,
             };
             self.renewed.inc();
-            tell!(&messages::CONNECTION_RENEWED, peer = self.address, lane = ?self.lane, cause);
+            log_event!(&messages::CONNECTION_RENEWED, peer = self.address, lane = ?self.channel, cause);
             current = next;
         }
     }
 
     /// Retries with backoff until a connection is established.
-    async fn connect_at_last(&mut self) -> Proven {
-        let mut said = false;
+    async fn connect_with_retry(&mut self) -> AuthenticatedConnection {
+        let mut logged = false;
         loop {
             match self.connect().await {
-                Ok(proven) => return proven,
+                Ok(authenticated) => return authenticated,
                 Err(why) => {
-                    if !said {
-                        tell!(&messages::CONNECTION_NOT_RENEWED, peer = self.address, lane = ?self.lane, why);
-                        said = true;
+                    if !logged {
+                        log_event!(&messages::CONNECTION_NOT_RENEWED, peer = self.address, lane = ?self.channel, why);
+                        logged = true;
                     }
-                    self.rest().await;
+                    self.back_off().await;
                 }
             }
         }
@@ -175,7 +175,7 @@ impl Keeper {
 
     /// Resolves the peer's name and connects. The name is resolved on every attempt because a pod's
     /// IP address can change.
-    async fn connect(&mut self) -> Result<Proven, String> {
+    async fn connect(&mut self) -> Result<AuthenticatedConnection, String> {
         let limit = CONNECT_TIMEOUT.as_millis();
         match tokio::time::timeout(CONNECT_TIMEOUT, self.handshake()).await {
             Ok(result) => result.map_err(|error| error.to_string()),
@@ -185,53 +185,56 @@ impl Keeper {
 
     /// Opens a TLS connection and verifies the peer's certificate against the host name in the
     /// address.
-    async fn handshake(&mut self) -> std::io::Result<Proven> {
+    async fn handshake(&mut self) -> std::io::Result<AuthenticatedConnection> {
         let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
-        let host = certificates::host_of(&self.address).to_owned();
+        let host = certificates::host_name(&self.address).to_owned();
         let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-        let stream = reach(&self.resolver.addresses().await?).await?;
-        prepare(&stream);
+        let stream = connect_any(&self.resolver.addresses().await?).await?;
+        configure_socket(&stream);
         let stream = connector.connect(name, stream).await?;
-        let ends = certificates::end_of_peer(stream.get_ref().1.peer_certificates());
-        let connection = Arc::new(Connection::start(stream, self.meter.clone()));
-        Ok(Proven { connection, ends })
+        let expires_at = certificates::peer_expiry(stream.get_ref().1.peer_certificates());
+        let connection = Arc::new(Connection::start(stream, self.counter.clone()));
+        Ok(AuthenticatedConnection {
+            connection,
+            expires_at,
+        })
     }
 
     /// Sleeps for 50% to 100% of the current backoff, then doubles the backoff. The jitter
     /// desynchronizes key servers that start together.
-    async fn rest(&mut self) {
+    async fn back_off(&mut self) {
         let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
-        tokio::time::sleep(self.pause / 2 + self.pause * jitter / 512).await;
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(self.backoff / 2 + self.backoff * jitter / 512).await;
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
-    fn say(&mut self, reachable: bool, why: &str) {
-        if self.lane != Lane::Control || self.said == Some(reachable) {
+    fn log_reachability(&mut self, reachable: bool, why: &str) {
+        if self.channel != Channel::Control || self.logged_reachable == Some(reachable) {
             return;
         }
-        self.said = Some(reachable);
+        self.logged_reachable = Some(reachable);
         if reachable {
-            tell!(&messages::PEER_REACHABLE, peer = self.address);
+            log_event!(&messages::PEER_REACHABLE, peer = self.address);
         } else {
-            tell!(&messages::PEER_UNREACHABLE, peer = self.address, why);
+            log_event!(&messages::PEER_UNREACHABLE, peer = self.address, why);
         }
     }
 }
 
 /// Waits until the connection closes or expires, and returns the reason.
-async fn end_of(proven: &Proven) -> String {
+async fn wait_for_close(authenticated: &AuthenticatedConnection) -> String {
     tokio::select! {
-        why = proven.connection.closed() => why,
-        () = tokio::time::sleep_until(proven.ends.into()) => {
+        why = authenticated.connection.closed() => why,
+        () = tokio::time::sleep_until(authenticated.expires_at.into()) => {
             let why = "the peer's certificate expired, or the local credentials changed and reconnecting failed";
-            proven.connection.close(why);
+            authenticated.connection.close(why);
             why.to_owned()
         }
     }
 }
 
 /// Waits until the credentials are replaced.
-pub(crate) async fn changed<T>(credentials: &mut watch::Receiver<T>) {
+pub(crate) async fn wait_for_new_credentials<T>(credentials: &mut watch::Receiver<T>) {
     if credentials.changed().await.is_err() {
         // The sender was dropped, so the credentials can never change again.
         std::future::pending().await

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use runtime::lock;
-use runtime::tell;
+use runtime::log_event;
 use tokio::sync::watch;
 
 use crate::messages;
@@ -17,7 +17,7 @@ use crate::raft_types::{KeyServerNode, NodeId};
 
 /// The time and sender of a message received from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct LeaderContact {
     pub at: Instant,
     pub leader: NodeId,
 }
@@ -25,49 +25,49 @@ pub struct Heard {
 /// Logger for the pre-votes sent while the primary is unresponsive. Clones share the state.
 #[derive(Clone)]
 pub(super) struct PreVoteLog {
-    heard: watch::Receiver<Option<Heard>>,
-    round: Arc<Mutex<Option<Round>>>,
+    leader_contact: watch::Receiver<Option<LeaderContact>>,
+    round: Arc<Mutex<Option<PreVoteRound>>>,
 }
 
 /// The pre-votes sent since the last message from the leader.
-struct Round {
-    silence: Heard,
+struct PreVoteRound {
+    last_contact: LeaderContact,
     /// Whether each queried peer granted the pre-vote, by name. `None` means no response.
-    asked: BTreeMap<String, Option<bool>>,
-    elects: bool,
+    responses: BTreeMap<String, Option<bool>>,
+    election_logged: bool,
 }
 
 impl PreVoteLog {
     /// Creates a logger that reads the last message from the primary from `leader_contact`.
-    pub(super) fn new(heard: watch::Receiver<Option<Heard>>) -> Self {
+    pub(super) fn new(leader_contact: watch::Receiver<Option<LeaderContact>>) -> Self {
         Self {
-            heard,
+            leader_contact,
             round: Arc::default(),
         }
     }
 
     /// Records a pre-vote request to `node`. Each peer is logged once per primary outage.
-    pub(super) fn asks(&self, target: NodeId, node: &KeyServerNode) {
+    pub(super) fn record_request(&self, target: NodeId, node: &KeyServerNode) {
         // Before the first election there is no primary whose absence could be logged.
-        let Some(silence) = *self.heard.borrow() else {
+        let Some(last_contact) = *self.leader_contact.borrow() else {
             return;
         };
         let mut round = lock(&self.round);
         let round = match &mut *round {
-            Some(round) if round.silence == silence => round,
-            other => other.insert(Round {
-                silence,
-                asked: BTreeMap::new(),
-                elects: false,
+            Some(round) if round.last_contact == last_contact => round,
+            other => other.insert(PreVoteRound {
+                last_contact,
+                responses: BTreeMap::new(),
+                election_logged: false,
             }),
         };
-        if round.asked.contains_key(&node.name) {
+        if round.responses.contains_key(&node.name) {
             return;
         }
-        round.asked.insert(node.name.clone(), None);
-        let silent_ms = silent_ms(silence);
-        if target == silence.leader {
-            tell!(&messages::PRIMARY_SILENT, peer = node.name, silent_ms);
+        round.responses.insert(node.name.clone(), None);
+        let silent_ms = millis_since(last_contact);
+        if target == last_contact.leader {
+            log_event!(&messages::PRIMARY_SILENT, peer = node.name, silent_ms);
         } else {
             tracing::debug!(
                 peer = node.name,
@@ -78,38 +78,41 @@ impl PreVoteLog {
     }
 
     /// Records whether the key server `name` granted the pre-vote.
-    pub(super) fn answered(&self, name: &str, votes: bool) {
+    pub(super) fn record_response(&self, name: &str, granted: bool) {
         if let Some(round) = &mut *lock(&self.round)
-            && let Some(answer) = round.asked.get_mut(name)
+            && let Some(response) = round.responses.get_mut(name)
         {
-            *answer = Some(votes);
+            *response = Some(granted);
         }
     }
 
     /// Logs the start of an election, once per primary outage.
-    pub(super) fn elects(&self, term: u64) {
+    pub(super) fn record_election(&self, term: u64) {
         let mut round = lock(&self.round);
-        let Some(round) = round.as_mut().filter(|round| !round.elects) else {
+        let Some(round) = round.as_mut().filter(|round| !round.election_logged) else {
             return;
         };
-        round.elects = true;
-        let named = |wanted: Option<bool>| {
-            let those = round.asked.iter().filter(|(_, answer)| **answer == wanted);
-            let names: Vec<&str> = those.map(|(name, _)| name.as_str()).collect();
+        round.election_logged = true;
+        let names_with = |expected: Option<bool>| {
+            let matching = round
+                .responses
+                .iter()
+                .filter(|(_, response)| **response == expected);
+            let names: Vec<&str> = matching.map(|(name, _)| name.as_str()).collect();
             names.join(", ")
         };
-        tell!(
+        log_event!(
             &messages::ELECTION,
             term,
-            silent_ms = silent_ms(round.silence),
-            no_answer = named(None),
-            hear_nothing_either = named(Some(true)),
+            silent_ms = millis_since(round.last_contact),
+            no_answer = names_with(None),
+            hear_nothing_either = names_with(Some(true)),
         );
     }
 }
 
-fn silent_ms(silence: Heard) -> u128 {
+fn millis_since(last_contact: LeaderContact) -> u128 {
     runtime::clock::now()
-        .saturating_duration_since(silence.at)
+        .saturating_duration_since(last_contact.at)
         .as_millis()
 }

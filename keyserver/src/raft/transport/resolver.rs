@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::peer_addresses::Sightings;
+use super::peer_addresses::PeerAddresses;
 
 /// Timeout for a DNS lookup when the peer's last observed address is available as a fallback.
-const PATIENCE: Duration = Duration::from_millis(300);
+const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// DNS resolver for one `host:port`.
 ///
@@ -17,69 +17,73 @@ const PATIENCE: Duration = Duration::from_millis(300);
 /// DNS server cannot cause blocked threads to pile up.
 pub(crate) struct Resolver {
     address: String,
-    sightings: Sightings,
+    peer_addresses: PeerAddresses,
     /// Whether the observed address was tried before the DNS results last time. The order
     /// alternates while they disagree.
-    seen_first: bool,
-    under_way: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
+    observed_first: bool,
+    pending_lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }
 
 impl Resolver {
     /// Creates a resolver for `address` that falls back to `peer_addresses` when the DNS lookup
     /// fails.
-    pub(super) fn new(address: &str, sightings: Sightings) -> Self {
+    pub(super) fn new(address: &str, peer_addresses: PeerAddresses) -> Self {
         Self {
             address: address.to_owned(),
-            sightings,
-            seen_first: false,
-            under_way: None,
+            peer_addresses,
+            observed_first: false,
+            pending_lookup: None,
         }
     }
 
     /// Returns the peer's addresses from DNS and its last observed source address. Fails with an
     /// error that includes the host name if neither is available. Cancel-safe.
     pub(crate) async fn addresses(&mut self) -> io::Result<Vec<SocketAddr>> {
-        let Some(seen) = self.sightings.address(&self.address) else {
-            return self.look_up().await;
+        let Some(observed) = self.peer_addresses.address(&self.address) else {
+            return self.resolve().await;
         };
-        match tokio::time::timeout(PATIENCE, self.look_up()).await {
+        match tokio::time::timeout(DNS_FALLBACK_TIMEOUT, self.resolve()).await {
             Ok(Ok(mut addresses)) => {
                 // Either the DNS cache or the observed address is stale, so alternate which is
                 // tried first.
-                if !addresses.contains(&seen) {
-                    self.seen_first = !self.seen_first;
-                    let place = if self.seen_first { 0 } else { addresses.len() };
-                    addresses.insert(place, seen);
+                if !addresses.contains(&observed) {
+                    self.observed_first = !self.observed_first;
+                    let index = if self.observed_first {
+                        0
+                    } else {
+                        addresses.len()
+                    };
+                    addresses.insert(index, observed);
                 }
                 Ok(addresses)
             }
-            Ok(Err(_)) | Err(_) => Ok(vec![seen]),
+            Ok(Err(_)) | Err(_) => Ok(vec![observed]),
         }
     }
 
     /// Resolves the host name through DNS. Fails with an error that includes the name if it does
     /// not exist yet or the lookup fails. Cancel-safe.
-    async fn look_up(&mut self) -> io::Result<Vec<SocketAddr>> {
+    async fn resolve(&mut self) -> io::Result<Vec<SocketAddr>> {
         // An IP address literal needs no lookup.
         if let Ok(address) = self.address.parse() {
             return Ok(vec![address]);
         }
         let address = self.address.clone();
-        let task = self.under_way.get_or_insert_with(|| {
+        let task = self.pending_lookup.get_or_insert_with(|| {
             tokio::task::spawn_blocking(move || {
                 address.to_socket_addrs().map(|found| found.collect())
             })
         });
         let result = task.await;
-        self.under_way = None;
-        let what = match result {
+        self.pending_lookup = None;
+        let cause = match result {
             Ok(Ok(addresses)) if !addresses.is_empty() => return Ok(addresses),
             Ok(Ok(_)) => "no addresses found".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        let why = format!("cannot resolve {}: {what}", self.address);
-        Err(io::Error::new(io::ErrorKind::NotFound, why))
+        let message = format!("cannot resolve {}: {cause}", self.address);
+        Err(io::Error::new(io::ErrorKind::NotFound, message))
     }
 }
 
@@ -88,8 +92,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_that_does_not_exist_is_named_and_asked_for_again() {
-        let mut resolver = Resolver::new("ks-0.does-not-exist.invalid:9443", Sightings::default());
+    async fn failed_lookup_names_host_and_is_retried() {
+        let mut resolver =
+            Resolver::new("ks-0.does-not-exist.invalid:9443", PeerAddresses::default());
         for _ in 0..2 {
             let error = resolver.addresses().await.expect_err("no such name");
             assert!(
@@ -102,34 +107,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_is_not_known_yet_is_where_its_key_server_spoke_from() {
+    async fn unresolvable_name_falls_back_to_observed_address() {
         let endpoint = "ks-1.does-not-exist.invalid:9443";
-        let sightings = Sightings::default();
-        let mut resolver = Resolver::new(endpoint, sightings.clone());
+        let peer_addresses = PeerAddresses::default();
+        let mut resolver = Resolver::new(endpoint, peer_addresses.clone());
         resolver.addresses().await.expect_err("no such name");
-        sightings.note(endpoint, [127, 0, 0, 7].into());
+        peer_addresses.record(endpoint, [127, 0, 0, 7].into());
         let addresses = resolver.addresses().await.expect("an address");
         assert_eq!(addresses, ["127.0.0.7:9443".parse().expect("address")]);
     }
 
     #[tokio::test]
-    async fn where_names_and_peers_differ_each_is_tried_first_in_turn() {
-        let sightings = Sightings::default();
-        sightings.note("localhost:9443", [10, 0, 0, 7].into());
-        let mut resolver = Resolver::new("localhost:9443", sightings);
-        let seen = "10.0.0.7:9443".parse().expect("address");
-        let mut places = Vec::new();
+    async fn alternates_between_dns_and_observed_address() {
+        let peer_addresses = PeerAddresses::default();
+        peer_addresses.record("localhost:9443", [10, 0, 0, 7].into());
+        let mut resolver = Resolver::new("localhost:9443", peer_addresses);
+        let observed = "10.0.0.7:9443".parse().expect("address");
+        let mut positions = Vec::new();
         for _ in 0..2 {
             let addresses = resolver.addresses().await.expect("addresses");
-            places.push(addresses.iter().position(|address| *address == seen));
+            positions.push(addresses.iter().position(|address| *address == observed));
             assert!(addresses.len() > 1);
         }
-        assert!(places[0] == Some(0) && places[1] > Some(0), "{places:?}");
+        assert!(
+            positions[0] == Some(0) && positions[1] > Some(0),
+            "{positions:?}"
+        );
     }
 
     #[tokio::test]
-    async fn an_address_needs_no_name_server() {
-        let mut resolver = Resolver::new("[::1]:9443", Sightings::default());
+    async fn ip_literal_needs_no_lookup() {
+        let mut resolver = Resolver::new("[::1]:9443", PeerAddresses::default());
         let addresses = resolver.addresses().await.expect("an address");
         assert_eq!(addresses, ["[::1]:9443".parse().expect("address")]);
     }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyserver::raft::{Consensus, InitialMember, Role, Roster, Settings, Timing};
-use keyserver::raft_types::{CommandOctets, KeyServerNode, SigningKeys};
+use keyserver::raft::{Consensus, ConsensusSettings, InitialMember, Role, Roster, Timing};
+use keyserver::raft_types::{CommandBytes, KeyServerNode, SigningKeys};
 use prometheus_client::metrics::counter::Counter;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -20,14 +20,14 @@ use super::ports::Ports;
 use super::{Journal, open};
 
 /// Timeout for every wait in the tests. It allows for RSA key generation on a busy host.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Raft timing under which leadership changes only when a test causes it.
 ///
 /// A primary that stalls for the maximum election timeout considers its quorum lost, so that
 /// timeout exceeds the stalls of a busy host. As a result, an election starts no sooner than eleven
 /// seconds after a primary dies.
-pub(crate) const PATIENT: Timing = Timing {
+pub(crate) const RELAXED_TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(250),
     election_minimum: Duration::from_secs(5),
     election_maximum: Duration::from_secs(6),
@@ -36,12 +36,12 @@ pub(crate) const PATIENT: Timing = Timing {
 };
 
 /// A certificate authority for one test.
-pub(crate) struct Authority {
+pub(crate) struct TestCa {
     directory: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     /// Creates a CA that writes its files to `directory`.
     pub(crate) fn new(directory: &Path) -> Self {
         let key = KeyPair::generate().expect("key");
@@ -58,14 +58,15 @@ impl Authority {
 
     /// Issues a certificate for 127.0.0.1, `localhost` and `name`, valid for one day.
     pub(crate) fn issue(&self, name: &str) -> TlsFiles {
-        self.issue_for(name, Duration::from_secs(86_400))
+        self.issue_with_validity(name, Duration::from_secs(86_400))
     }
 
     /// Issues a certificate that expires after `validity`, with a resolution of one second.
-    pub(crate) fn issue_for(&self, name: &str, life: Duration) -> TlsFiles {
+    pub(crate) fn issue_with_validity(&self, name: &str, validity: Duration) -> TlsFiles {
         let names = ["127.0.0.1", "localhost", name].map(str::to_owned);
         let mut params = CertificateParams::new(names).expect("parameters");
-        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch() + life;
+        params.not_after =
+            rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch() + validity;
         self.sign(name, &params)
     }
 
@@ -112,7 +113,7 @@ pub(crate) struct Node {
     /// Sender that simulates a configuration reload.
     pub(crate) roster: watch::Sender<Roster>,
     /// Counter of rejected peer connections and messages.
-    pub(crate) refused: Counter,
+    pub(crate) rejected: Counter,
     /// Counter of connections that were replaced before they expired.
     pub(crate) renewed: Counter,
     /// Senders that replace the node's server and client TLS configurations.
@@ -123,10 +124,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn waits_for(&self) -> String {
+    pub(crate) fn wait_reason(&self) -> String {
         self.consensus
-            .links
-            .waiting
+            .handle
+            .wait_reason
             .borrow()
             .clone()
             .unwrap_or_default()
@@ -144,7 +145,7 @@ pub(crate) fn client_tls(files: &TlsFiles) -> Arc<ClientConfig> {
 }
 
 /// Returns a `watch` receiver whose value never changes.
-pub(crate) fn fixed<T>(value: T) -> watch::Receiver<T> {
+pub(crate) fn constant_watch<T>(value: T) -> watch::Receiver<T> {
     watch::channel(value).1
 }
 
@@ -152,7 +153,7 @@ pub(crate) fn fixed<T>(value: T) -> watch::Receiver<T> {
 pub(crate) struct Cluster {
     _home: tempfile::TempDir,
     home: PathBuf,
-    authority: Authority,
+    ca: TestCa,
     timing: Timing,
     /// Number of key servers listed in the configuration of a newly started node.
     pub(crate) configured: usize,
@@ -170,11 +171,11 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `count` key servers with empty data directories and [`RELAXED_TIMING`].
     pub(crate) async fn start(count: usize) -> Self {
-        Self::start_with(count, PATIENT).await
+        Self::start_with_timing(count, RELAXED_TIMING).await
     }
 
     /// Starts `count` key servers with the given Raft timing.
-    pub(crate) async fn start_with(count: usize, timing: Timing) -> Self {
+    pub(crate) async fn start_with_timing(count: usize, timing: Timing) -> Self {
         let mut cluster = Self::prepare(count, timing);
         for index in 0..count {
             cluster.restart(index).await;
@@ -184,7 +185,7 @@ impl Cluster {
 
     /// Starts `count` key servers with the given priorities.
     pub(crate) async fn start_with_priorities(count: usize, priorities: Vec<u8>) -> Self {
-        let mut cluster = Self::prepare(count, PATIENT);
+        let mut cluster = Self::prepare(count, RELAXED_TIMING);
         cluster.priorities = priorities;
         for index in 0..count {
             cluster.restart(index).await;
@@ -198,14 +199,14 @@ impl Cluster {
         let home = directory.path().to_owned();
         let mut ports = Ports::new();
         Self {
-            authority: Authority::new(&home.join("tls")),
+            ca: TestCa::new(&home.join("tls")),
             timing,
             configured: count,
             priorities: (0..count)
                 .map(|index| 100 - u8::try_from(index).expect("few nodes") * 5)
                 .collect(),
             ike_addresses: vec![Ipv4Addr::LOCALHOST.into(); count],
-            addresses: ports.addresses(count),
+            addresses: ports.reserve_addresses(count),
             _ports: ports,
             nodes: (0..count).map(|_| None).collect(),
             _home: directory,
@@ -217,7 +218,7 @@ impl Cluster {
     pub(crate) fn roster(&self, index: usize) -> Roster {
         let priority = |index: usize| self.priorities[index];
         Roster {
-            own: KeyServerNode {
+            local_node: KeyServerNode {
                 name: format!("ks-{index}"),
                 raft_address: self.addresses[index].to_string(),
                 ike_addresses: vec![self.ike_addresses[index]],
@@ -242,41 +243,41 @@ impl Cluster {
 
     /// Issues a certificate from the cluster's CA.
     pub(crate) fn issue(&self, name: &str) -> TlsFiles {
-        self.authority.issue(name)
+        self.ca.issue(name)
     }
 
     /// Issues an administrator's client-only certificate from the cluster's CA.
     pub(crate) fn issue_for_client(&self, name: &str) -> TlsFiles {
-        self.authority.issue_for_client(name)
+        self.ca.issue_for_client(name)
     }
 
     /// Issues a certificate from the cluster's CA that expires after `validity`.
-    pub(crate) fn issue_for(&self, name: &str, life: Duration) -> TlsFiles {
-        self.authority.issue_for(name, life)
+    pub(crate) fn issue_with_validity(&self, name: &str, validity: Duration) -> TlsFiles {
+        self.ca.issue_with_validity(name, validity)
     }
 
     /// Starts key server `index` with the current contents of its data directory.
     pub(crate) async fn spawn(&self, index: usize) -> Node {
-        let files = self.authority.issue(&format!("ks-{index}"));
-        self.spawn_with(index, &files).await
+        let files = self.ca.issue(&format!("ks-{index}"));
+        self.spawn_with_tls(index, &files).await
     }
 
     /// Starts key server `index` with the given TLS credentials.
-    pub(crate) async fn spawn_with(&self, index: usize, files: &TlsFiles) -> Node {
+    pub(crate) async fn spawn_with_tls(&self, index: usize, files: &TlsFiles) -> Node {
         let journal = Journal::default();
         let (roster, current) = watch::channel(self.roster(index));
-        let (refused, renewed) = (Counter::default(), Counter::default());
+        let (rejected, renewed) = (Counter::default(), Counter::default());
         let (server, server_tls) = watch::channel(server_tls(files));
         let (client, client_tls) = watch::channel(client_tls(files));
-        let settings = Settings {
+        let settings = ConsensusSettings {
             roster: current,
-            signing_keys: fixed(SigningKeys::new()),
+            signing_keys: constant_watch(SigningKeys::new()),
             listen: self.addresses[index],
             server_tls,
             client_tls,
             timing: self.timing,
-            refused: refused.clone(),
-            renewed: renewed.clone(),
+            peers_rejected: rejected.clone(),
+            connections_renewed: renewed.clone(),
         };
         let store = open(&self.directory(index)).expect("the store opens");
         let consensus = Consensus::start(settings, store, journal.clone())
@@ -286,7 +287,7 @@ impl Cluster {
             consensus,
             journal,
             roster,
-            refused,
+            rejected,
             renewed,
             credentials: (server, client),
         }
@@ -301,19 +302,19 @@ impl Cluster {
     /// Stops key server `index` abruptly, without a leadership transfer.
     pub(crate) async fn kill(&mut self, index: usize) {
         let node = self.nodes[index].take().expect("it runs");
-        node.consensus.links.raft.shutdown().await.expect("stops");
+        node.consensus.handle.raft.shutdown().await.expect("stops");
         drop(node);
-        self.released(index).await;
+        self.wait_until_released(index).await;
     }
 
     /// Waits until the stopped key server `index` has released its store and its port.
-    pub(crate) async fn released(&self, index: usize) {
+    pub(crate) async fn wait_until_released(&self, index: usize) {
         let lock = std::fs::File::open(self.directory(index).join("keyserver.lock")).expect("made");
-        until("the store is unlocked", || lock.try_lock().ok()).await;
+        wait_until("the store is unlocked", || lock.try_lock().ok()).await;
         // Unlock explicitly. A process that another test is spawning briefly inherits the file
         // descriptor and would keep the lock held.
         lock.unlock().expect("held");
-        until("the Raft port is free", || {
+        wait_until("the Raft port is free", || {
             TcpListener::bind(self.addresses[index]).ok()
         })
         .await;
@@ -331,11 +332,11 @@ impl Cluster {
     }
 
     /// Waits until a key server is primary and returns its index.
-    pub(crate) async fn primary(&self) -> usize {
-        until("a key server is primary", || {
+    pub(crate) async fn wait_for_primary(&self) -> usize {
+        wait_until("a key server is primary", || {
             self.running()
                 .find(|(_, node)| {
-                    matches!(*node.consensus.links.role.borrow(), Role::Primary { .. })
+                    matches!(*node.consensus.handle.role.borrow(), Role::Primary { .. })
                 })
                 .map(|(index, _)| index)
         })
@@ -344,17 +345,17 @@ impl Cluster {
 
     /// Proposes `command` at key server `index`.
     pub(crate) async fn propose(&self, index: usize, command: &str) -> Vec<u8> {
-        let proposer = self.node(index).consensus.links.clone();
+        let proposer = self.node(index).consensus.handle.clone();
         let applied = proposer
-            .propose(CommandOctets::new(command.into()), PATIENCE)
+            .propose(CommandBytes::new(command.into()), TEST_TIMEOUT)
             .await
             .expect("committed");
         applied.outcome.as_slice().to_vec()
     }
 
     /// Waits until all running key servers applied exactly `expected`.
-    pub(crate) async fn converged(&self, expected: &[Vec<u8>]) {
-        until("all key servers have applied the expected commands", || {
+    pub(crate) async fn wait_until_applied(&self, expected: &[Vec<u8>]) {
+        wait_until("all key servers have applied the expected commands", || {
             self.running()
                 .all(|(_, node)| node.journal.commands() == expected)
                 .then_some(())
@@ -364,8 +365,8 @@ impl Cluster {
 }
 
 /// Polls `check` until it returns a value. Panics after [`TEST_TIMEOUT`].
-pub(crate) async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = runtime::clock::now() + PATIENCE;
+pub(crate) async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         if let Some(found) = check() {
             return found;

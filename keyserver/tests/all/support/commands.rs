@@ -12,7 +12,7 @@ pub(crate) fn commands(range: Range<u32>) -> Vec<Vec<u8>> {
 }
 
 /// Proposes the commands with the numbers in `range` on key server `at`, one at a time.
-pub(crate) async fn fill(cluster: &Cluster, at: usize, range: Range<u32>) {
+pub(crate) async fn propose_commands(cluster: &Cluster, at: usize, range: Range<u32>) {
     for number in range {
         let command = format!("command {number}");
         let outcome = cluster.propose(at, &command).await;

@@ -5,16 +5,18 @@ use std::time::{Duration, Instant};
 
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
-use gikev2::exchange::datagram::{with_marker, without_marker};
+use gikev2::exchange::datagram::{add_non_esp_marker, strip_non_esp_marker};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
-use gikev2::initiator::{Config, Event, Initiator, Purpose, Registration, RegistrationParameters};
-use gikev2::rekey::receiver::{Received, Receiver};
+use gikev2::initiator::{
+    Config, Event, IkeSaPurpose, Initiator, Registration, RegistrationParameters,
+};
+use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
 use gikev2::wire::{IdType, Identification, Spi};
 use runtime::entropy;
 use tokio::net::UdpSocket;
 
-use super::cluster::PATIENCE;
+use super::cluster::TEST_TIMEOUT;
 
 pub(crate) struct Member {
     socket: UdpSocket,
@@ -38,17 +40,17 @@ pub(crate) struct Member {
     /// Error from the last failed registration or rekey.
     pub(crate) failure: Option<String>,
     /// Retransmission policy for requests to a key server.
-    pub(crate) patience: RetransmissionPolicy,
+    pub(crate) retransmission: RetransmissionPolicy,
 }
 
 impl Member {
     /// Creates an unregistered member on 127.0.0.1.
     pub(crate) async fn new() -> Self {
-        Self::at(Ipv4Addr::LOCALHOST).await
+        Self::bind(Ipv4Addr::LOCALHOST).await
     }
 
     /// Creates an unregistered member on `address`.
-    pub(crate) async fn at(address: Ipv4Addr) -> Self {
+    pub(crate) async fn bind(address: Ipv4Addr) -> Self {
         let socket = UdpSocket::bind((address, 0)).await.expect("bound");
         Self {
             local: socket.local_addr().expect("bound"),
@@ -63,7 +65,7 @@ impl Member {
             rekeyed_from: None,
             left: false,
             failure: None,
-            patience: RetransmissionPolicy::default(),
+            retransmission: RetransmissionPolicy::default(),
         }
     }
 
@@ -73,16 +75,16 @@ impl Member {
             group: Identification::group(group_id),
             capabilities: Vec::new(),
             sender_ids: Some(1),
-            acknowledges: true,
+            supports_rekey_acks: true,
             used_traffic_keys: Vec::new(),
         };
         let mut config = Config::new(
             Identification::fqdn(name),
             Credentials::PreSharedKey(Secret::from_slice(key)),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
-            Purpose::Registration(parameters),
+            IkeSaPurpose::Registration(parameters),
         );
-        config.retransmission = self.patience;
+        config.retransmission = self.retransmission;
         self.failure = None;
         let now = runtime::clock::now();
         self.initiator = Some(Initiator::new(
@@ -103,8 +105,8 @@ impl Member {
     }
 
     /// Processes datagrams and timers until `done` returns true.
-    pub(crate) async fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
-        let deadline = runtime::clock::now() + PATIENCE;
+    pub(crate) async fn run_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
+        let deadline = runtime::clock::now() + TEST_TIMEOUT;
         let mut buffer = vec![0; 65_535];
         loop {
             self.flush().await;
@@ -118,19 +120,19 @@ impl Member {
                 self.failure
             );
             let wake = self
-                .due()
+                .next_deadline()
                 .unwrap_or(deadline)
                 .min(now + Duration::from_millis(50));
             let received = tokio::time::timeout_at(wake.into(), self.socket.recv_from(&mut buffer));
             match received.await {
                 Ok(Ok((length, remote))) => self.receive(remote, &buffer[..length]).await,
                 Ok(Err(_)) => {}
-                Err(_) => self.timeout(),
+                Err(_) => self.handle_timeout(),
             }
         }
     }
 
-    fn due(&self) -> Option<Instant> {
+    fn next_deadline(&self) -> Option<Instant> {
         let initiator = self.initiator.as_ref().and_then(Initiator::poll_timeout);
         let receiver = self.receiver.as_ref().and_then(Receiver::poll_timeout);
         initiator
@@ -140,7 +142,7 @@ impl Member {
             .min()
     }
 
-    fn timeout(&mut self) {
+    fn handle_timeout(&mut self) {
         let now = runtime::clock::now();
         if let Some(initiator) = &mut self.initiator {
             initiator.handle_timeout(now, &mut entropy::fill);
@@ -148,34 +150,34 @@ impl Member {
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
-        self.events(now);
+        self.handle_events(now);
     }
 
     async fn receive(&mut self, remote: SocketAddr, datagram: &[u8]) {
         let now = runtime::clock::now();
-        let Some(octets) = without_marker(self.local, remote, datagram) else {
+        let Some(bytes) = strip_non_esp_marker(self.local, remote, datagram) else {
             return;
         };
         if let Some(receiver) = self
             .receiver
             .as_mut()
-            .filter(|receiver| receiver.owns(octets))
+            .filter(|receiver| receiver.matches_message(bytes))
         {
-            let acknowledgement = match receiver.handle(now, octets) {
-                Ok(Received::Accepted(mut accepted)) => {
+            let acknowledgement = match receiver.handle(now, bytes) {
+                Ok(RekeyOutcome::Accepted(mut accepted)) => {
                     self.rekeys.push(accepted.message_id);
                     self.rekeyed_from = Some(remote);
                     accepted.acknowledgement.take()
                 }
-                Ok(Received::Duplicate { acknowledgement }) => acknowledgement,
-                Ok(Received::Incomplete) => None,
+                Ok(RekeyOutcome::Duplicate { acknowledgement }) => acknowledgement,
+                Ok(RekeyOutcome::Incomplete) => None,
                 Err(error) => {
                     self.failure = Some(error.to_string());
                     None
                 }
             };
             if let Some(acknowledgement) = acknowledgement {
-                let acknowledgement = with_marker(self.local, remote, acknowledgement);
+                let acknowledgement = add_non_esp_marker(self.local, remote, acknowledgement);
                 self.socket
                     .send_to(&acknowledgement, remote)
                     .await
@@ -194,15 +196,15 @@ impl Member {
                 &mut entropy::fill,
             );
         }
-        self.events(now);
+        self.handle_events(now);
     }
 
-    fn events(&mut self, now: Instant) {
+    fn handle_events(&mut self, now: Instant) {
         while let Some(event) = self.initiator.as_mut().and_then(Initiator::poll_event) {
             match event {
                 Event::Registered(registration) => self.install(now, *registration),
-                Event::Refused(refusal) => self.failure = Some(format!("{refusal:?}")),
-                Event::Unusable(rule) => self.failure = Some(rule.to_owned()),
+                Event::Rejected(rejection) => self.failure = Some(format!("{rejection:?}")),
+                Event::RegistrationUnusable(rule) => self.failure = Some(rule.to_owned()),
                 Event::Failed(error) => self.failure = Some(format!("{error:?}")),
                 Event::Authenticated { .. }
                 | Event::Rekeyed(_)

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use keyserver::raft::state_machine::{Application, ApplicationError};
 use keyserver::raft_types::{
-    CommandOctets, CommittedLeaderId, Entry, LogId, OutcomeOctets, SnapshotMeta, SnapshotOctets,
-    Vote,
+    CommandBytes, CommittedLeaderId, Entry, LogId, OutcomeBytes, SnapshotBytes, SnapshotMeta, Vote,
 };
 use keyserver::storage::{SealingKey, StorageError, Store};
 use openraft::EntryPayload;
@@ -21,17 +20,20 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
 /// Asserts that `measure` returns a duration below `limit`. Makes up to four attempts to tolerate a
 /// busy host.
-pub(crate) async fn within(limit: Duration, mut measure: impl AsyncFnMut() -> Duration) {
-    let mut took = Vec::new();
-    while took.len() < 4 {
+pub(crate) async fn assert_faster_than(
+    limit: Duration,
+    mut measure: impl AsyncFnMut() -> Duration,
+) {
+    let mut durations = Vec::new();
+    while durations.len() < 4 {
         let last = measure().await;
         println!("took {last:?}, limit {limit:?}");
         if last < limit {
             return;
         }
-        took.push(last);
+        durations.push(last);
     }
-    panic!("longer than {limit:?} each time: {took:?}");
+    panic!("longer than {limit:?} each time: {durations:?}");
 }
 
 /// Returns the sealing key used by all test stores.
@@ -70,18 +72,18 @@ impl Application for Journal {
     async fn apply(
         &mut self,
         _index: u64,
-        command: &CommandOctets,
-    ) -> Result<OutcomeOctets, ApplicationError> {
+        command: &CommandBytes,
+    ) -> Result<OutcomeBytes, ApplicationError> {
         let mut commands = self.commands.lock().expect("no test panics here");
         commands.push(command.as_slice().to_vec());
         let mut outcome = b"applied ".to_vec();
         outcome.extend_from_slice(command.as_slice());
-        Ok(OutcomeOctets::new(outcome))
+        Ok(OutcomeBytes::new(outcome))
     }
 
-    async fn snapshot(&mut self) -> Result<SnapshotOctets, ApplicationError> {
+    async fn snapshot(&mut self) -> Result<SnapshotBytes, ApplicationError> {
         let commands = self.commands();
-        Ok(SnapshotOctets::new(
+        Ok(SnapshotBytes::new(
             postcard::to_stdvec(&commands).expect("serialises"),
         ))
     }
@@ -89,7 +91,7 @@ impl Application for Journal {
     async fn restore(
         &mut self,
         _index: u64,
-        snapshot: SnapshotOctets,
+        snapshot: SnapshotBytes,
     ) -> Result<(), ApplicationError> {
         let commands = postcard::from_bytes(snapshot.as_slice())
             .map_err(|error| ApplicationError::Snapshot(error.to_string()))?;
@@ -107,12 +109,12 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
 pub(crate) fn entry(term: u64, index: u64, command: &str) -> Entry {
     Entry {
         log_id: log_id(term, index),
-        payload: EntryPayload::Normal(CommandOctets::new(command.into())),
+        payload: EntryPayload::Normal(CommandBytes::new(command.into())),
     }
 }
 
 /// Creates a store with a vote, log entries 3 to 19 and a snapshot.
-pub(crate) async fn filled(directory: &Path) -> Store {
+pub(crate) async fn populated_store(directory: &Path) -> Store {
     let mut store = open(directory).expect("a fresh store opens");
     RaftLogStorage::save_vote(&mut store, &Vote::new_committed(3, 1))
         .await
@@ -129,7 +131,7 @@ pub(crate) async fn filled(directory: &Path) -> Store {
         ..SnapshotMeta::default()
     };
     store
-        .save_snapshot(&meta, SnapshotOctets::new(b"the state".to_vec()))
+        .save_snapshot(&meta, SnapshotBytes::new(b"the state".to_vec()))
         .await
         .expect("snapshot");
     RaftLogStorage::purge(&mut store, log_id(3, 2))

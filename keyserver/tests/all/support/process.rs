@@ -20,13 +20,13 @@ use runtime::tls::TlsFiles;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::cluster::{Authority, PATIENCE, until};
+use super::cluster::{TEST_TIMEOUT, TestCa, wait_until};
 use super::ports::Ports;
 
 /// The key server processes of one test.
 pub(crate) struct Processes {
     home: PathBuf,
-    authority: Authority,
+    ca: TestCa,
     peers: Vec<SocketAddr>,
     admins: Vec<SocketAddr>,
     metrics: Vec<SocketAddr>,
@@ -36,36 +36,36 @@ pub(crate) struct Processes {
     environment: Vec<(&'static str, String)>,
     /// Whether the configuration files omit the name, addresses and priority and refer to peers by
     /// host name, as in a StatefulSet.
-    shared: bool,
+    shared_config: bool,
     /// Number of key servers listed in the configuration files.
-    named: usize,
+    configured: usize,
     _ports: Ports,
     _directory: tempfile::TempDir,
 }
 
 impl Processes {
     /// Returns the address at which members register with key server `index`.
-    pub(crate) fn ike(&self, index: usize) -> SocketAddr {
+    pub(crate) fn ike_address(&self, index: usize) -> SocketAddr {
         self.ike[index]
     }
 
     /// Returns the admin API address of key server `index`.
-    pub(crate) fn admin(&self, index: usize) -> SocketAddr {
+    pub(crate) fn admin_address(&self, index: usize) -> SocketAddr {
         self.admins[index]
     }
 
     /// Sets an environment variable for key servers started after this call.
-    pub(crate) fn set_variable(&mut self, name: &'static str, value: impl Into<String>) {
+    pub(crate) fn set_env(&mut self, name: &'static str, value: impl Into<String>) {
         self.environment.push((name, value.into()));
     }
 
     /// Returns the path of the configuration file of key server `index`.
-    pub(crate) fn configuration(&self, index: usize) -> PathBuf {
+    pub(crate) fn config_path(&self, index: usize) -> PathBuf {
         self.home.join(format!("ks-{index}.yaml"))
     }
 
     /// Returns the data directory of key server `index`.
-    pub(crate) fn data(&self, index: usize) -> PathBuf {
+    pub(crate) fn data_directory(&self, index: usize) -> PathBuf {
         self.home.join(format!("data-{index}"))
     }
 
@@ -82,7 +82,7 @@ impl Processes {
             .open(self.home.join(format!("ks-{index}.log")))
             .expect("log file");
         let child = self
-            .program(index)
+            .command(index)
             .stderr(log)
             .spawn()
             .expect("the program starts");
@@ -90,9 +90,9 @@ impl Processes {
     }
 
     /// Runs key server `index` until it exits, and returns its exit status and stderr.
-    pub(crate) fn run_to_end(&self, index: usize, arguments: &[&str]) -> (ExitStatus, String) {
+    pub(crate) fn run_to_exit(&self, index: usize, arguments: &[&str]) -> (ExitStatus, String) {
         let output = self
-            .program(index)
+            .command(index)
             .args(arguments)
             .stderr(Stdio::piped())
             .output()
@@ -105,10 +105,10 @@ impl Processes {
 
     /// Runs key server `index` with stdout and stderr on a closed pipe, as when piped to `head`,
     /// and returns its exit status.
-    pub(crate) fn run_unheard(&self, index: usize, arguments: &[&str]) -> ExitStatus {
+    pub(crate) fn run_with_closed_output(&self, index: usize, arguments: &[&str]) -> ExitStatus {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        self.program(index)
+        self.command(index)
             .args(arguments)
             .stdout(writer.try_clone().expect("a second end"))
             .stderr(writer)
@@ -116,15 +116,15 @@ impl Processes {
             .expect("the program starts")
     }
 
-    fn program(&self, index: usize) -> Command {
+    fn command(&self, index: usize) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_keyserver"));
         command
             .arg("--config")
-            .arg(self.configuration(index))
+            .arg(self.config_path(index))
             .env("GETVPN_LOG", "info")
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null());
-        if self.shared {
+        if self.shared_config {
             command
                 .env("GETVPN_NAME", format!("ks-{index}"))
                 .env("GETVPN_ADDRESSES", self.ike[index].ip().to_string());
@@ -133,17 +133,17 @@ impl Processes {
     }
 
     /// Sends `signal` to key server `index` and waits for it to exit.
-    pub(crate) fn end(&mut self, index: usize, signal: Signal) -> ExitStatus {
+    pub(crate) fn stop(&mut self, index: usize, signal: Signal) -> ExitStatus {
         let mut child = self.children[index].take().expect("it runs");
         kill(pid(&child), signal).expect("it lives");
         child.wait().expect("it ends")
     }
 
     /// Waits until key server `index` exits on its own.
-    pub(crate) async fn ended(&mut self, index: usize) -> ExitStatus {
+    pub(crate) async fn wait_for_exit(&mut self, index: usize) -> ExitStatus {
         let child = self.children[index].as_mut().expect("it runs");
         let what = format!("key server {index} has exited");
-        let status = until(&what, || child.try_wait().expect("try_wait succeeds")).await;
+        let status = wait_until(&what, || child.try_wait().expect("try_wait succeeds")).await;
         self.children[index] = None;
         status
     }
@@ -156,15 +156,15 @@ impl Processes {
 
     /// Returns the DER certificate that key server `index` presents on its admin port, or on its
     /// Raft port if `use_raft_port` is set.
-    pub(crate) async fn shown_certificate(&self, index: usize, consensus: bool) -> Vec<u8> {
-        let address = if consensus {
+    pub(crate) async fn served_certificate(&self, index: usize, use_raft_port: bool) -> Vec<u8> {
+        let address = if use_raft_port {
             self.peers[index]
         } else {
             self.admins[index]
         };
         let stream = self.connect(address).await;
-        let shown = stream.get_ref().1.peer_certificates().expect("shown");
-        shown[0].to_vec()
+        let chain = stream.get_ref().1.peer_certificates().expect("shown");
+        chain[0].to_vec()
     }
 
     /// Opens a TLS connection to the admin API of key server `index`.
@@ -173,7 +173,7 @@ impl Processes {
     }
 
     async fn connect(&self, address: SocketAddr) -> TlsStream<TcpStream> {
-        let files = self.authority.issue("visitor");
+        let files = self.ca.issue("visitor");
         let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
         let stream = TcpStream::connect(address).await.expect("it listens");
         tokio_rustls::TlsConnector::from(tls)
@@ -190,16 +190,16 @@ impl Processes {
 
     /// Waits until the log of key server `index` contains `needle`, and returns the whole log. An
     /// event can become visible elsewhere before it is logged.
-    pub(crate) async fn logged(&self, index: usize, words: &str) -> String {
-        let deadline = runtime::clock::now() + PATIENCE;
+    pub(crate) async fn wait_for_log(&self, index: usize, needle: &str) -> String {
+        let deadline = runtime::clock::now() + TEST_TIMEOUT;
         loop {
             let log = self.log(index);
-            if log.contains(words) {
+            if log.contains(needle) {
                 return log;
             }
             assert!(
                 runtime::clock::now() < deadline,
-                "key server {index} did not log {words:?}:\n{log}"
+                "key server {index} did not log {needle:?}:\n{log}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -208,8 +208,8 @@ impl Processes {
     /// Waits until a key server in `among` reports itself as primary, and returns its index. Peers
     /// can report a primary earlier, before it has applied all committed entries and accepts
     /// changes.
-    pub(crate) async fn primary(&self, among: &[usize]) -> usize {
-        let deadline = runtime::clock::now() + PATIENCE;
+    pub(crate) async fn wait_for_primary(&self, among: &[usize]) -> usize {
+        let deadline = runtime::clock::now() + TEST_TIMEOUT;
         loop {
             for index in among {
                 let status = self.client(&[*index]).status().await;
@@ -224,11 +224,11 @@ impl Processes {
 
     /// Returns an admin API client that tries the given key servers in order.
     pub(crate) fn client(&self, indexes: &[usize]) -> Client {
-        self.client_with(indexes, &self.authority.issue("administrator"))
+        self.client_with_tls(indexes, &self.ca.issue("administrator"))
     }
 
     /// Returns an admin API client with the certificate subject `CN=name,OU=unit,O=getvpn`.
-    pub(crate) fn client_of(&self, indexes: &[usize], name: &str, unit: &str) -> Client {
+    pub(crate) fn client_for_user(&self, indexes: &[usize], name: &str, unit: &str) -> Client {
         let subject = [
             (DnType::OrganizationName, "getvpn"),
             (DnType::OrganizationalUnitName, unit),
@@ -244,22 +244,22 @@ impl Processes {
         subject: [(DnType, &str); 3],
     ) -> Client {
         let name = subject.each_ref().map(|(_, value)| *value).join("-");
-        self.client_with(indexes, &self.authority.issue_with_subject(&name, subject))
+        self.client_with_tls(indexes, &self.ca.issue_with_subject(&name, subject))
     }
 
-    fn client_with(&self, indexes: &[usize], files: &TlsFiles) -> Client {
+    fn client_with_tls(&self, indexes: &[usize], files: &TlsFiles) -> Client {
         let tls = runtime::tls::client(files).expect("client credentials");
         let addresses = indexes
             .iter()
             .map(|index| self.admins[*index].to_string())
             .collect();
         Client::new(addresses, Arc::new(tls))
-            .with_timeout(PATIENCE)
-            .with_connect_timeout(PATIENCE)
+            .with_timeout(TEST_TIMEOUT)
+            .with_connect_timeout(TEST_TIMEOUT)
     }
 
     /// Returns the CPU time that key server `index` has used.
-    pub(crate) fn processor_time(&self, index: usize) -> std::time::Duration {
+    pub(crate) fn cpu_time(&self, index: usize) -> std::time::Duration {
         let id = self.children[index].as_ref().expect("it runs").id();
         let text = std::fs::read_to_string(format!("/proc/{id}/stat")).expect("it runs");
         // `utime` and `stime`, in ticks, are fields 14 and 15. Field 2 (`comm`) ends at the last
@@ -275,12 +275,12 @@ impl Processes {
     }
 
     /// Waits until `/readyz` of key server `index` succeeds.
-    pub(crate) async fn ready(&self, index: usize) {
+    pub(crate) async fn wait_until_ready(&self, index: usize) {
         let address = self.metrics[index];
         let what = format!("key server {index} is ready");
-        until(&what, || {
-            let answer = get(address, "/readyz")?;
-            answer.starts_with("HTTP/1.1 200").then_some(())
+        wait_until(&what, || {
+            let response = get(address, "/readyz")?;
+            response.starts_with("HTTP/1.1 200").then_some(())
         })
         .await;
     }
@@ -319,15 +319,15 @@ fn pid(child: &Child) -> Pid {
 fn get(address: SocketAddr, path: &str) -> Option<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).ok()?;
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nHost: ks\r\nConnection: close\r\n\r\n"
     )
     .ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 /// Returns a policy that protects 10.0.0.0/8.
@@ -350,15 +350,15 @@ pub(crate) fn policy(name: &str, group_id: u32) -> GroupPolicy {
 }
 
 /// Waits until the key server's status satisfies `predicate`, and returns that status.
-pub(crate) async fn shows(
+pub(crate) async fn wait_for_status(
     client: &Client,
     what: &str,
-    holds: impl Fn(&ServerStatus) -> bool,
+    predicate: impl Fn(&ServerStatus) -> bool,
 ) -> ServerStatus {
-    let deadline = runtime::clock::now() + PATIENCE;
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         match client.status().await {
-            Ok(status) if holds(&status) => return status,
+            Ok(status) if predicate(&status) => return status,
             other => assert!(runtime::clock::now() < deadline, "{what}: {other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -368,9 +368,9 @@ pub(crate) async fn shows(
 /// Requests the removal of a key server. Retries if the removal times out or the next primary has
 /// not confirmed its leadership yet. Returns `PeerNotFound` if an earlier attempt already completed
 /// the removal.
-pub(crate) async fn removal(client: &Client, name: &str) -> Result<(), ErrorCode> {
-    let deadline = runtime::clock::now() + PATIENCE;
-    let again = [
+pub(crate) async fn try_remove(client: &Client, name: &str) -> Result<(), ErrorCode> {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
+    let retryable = [
         ErrorCode::Unknown,
         ErrorCode::NotPrimary,
         ErrorCode::NoQuorum,
@@ -380,7 +380,7 @@ pub(crate) async fn removal(client: &Client, name: &str) -> Result<(), ErrorCode
             return Ok(());
         };
         if let ClientError::Refused { body, .. } = &error
-            && !again.contains(&body.code)
+            && !retryable.contains(&body.code)
         {
             return Err(body.code);
         }
@@ -394,14 +394,14 @@ pub(crate) async fn removal(client: &Client, name: &str) -> Result<(), ErrorCode
 
 /// Removes an existing key server from the cluster.
 pub(crate) async fn remove(client: &Client, name: &str) {
-    let answer = removal(client, name).await;
-    let gone = matches!(answer, Ok(()) | Err(ErrorCode::PeerNotFound));
-    assert!(gone, "removal of {name}: {answer:?}");
+    let response = try_remove(client, name).await;
+    let gone = matches!(response, Ok(()) | Err(ErrorCode::PeerNotFound));
+    assert!(gone, "removal of {name}: {response:?}");
 }
 
 /// Waits until the group `name` has keys on the key server that `client` reaches.
-pub(crate) async fn keyed(client: &Client, name: &str) -> GroupStatus {
-    let deadline = runtime::clock::now() + PATIENCE;
+pub(crate) async fn wait_for_keys(client: &Client, name: &str) -> GroupStatus {
+    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     loop {
         if let Ok(status) = client.group(name).await
             && status.rekey_sa.is_some()
@@ -415,12 +415,12 @@ pub(crate) async fn keyed(client: &Client, name: &str) -> GroupStatus {
 }
 
 /// Starts the first key server, creates the group `voice` with ID 7, and waits for its keys.
-pub(crate) async fn serve_voice(servers: &mut Processes) -> Client {
+pub(crate) async fn start_with_voice_group(servers: &mut Processes) -> Client {
     servers.start(0);
-    servers.ready(0).await;
+    servers.wait_until_ready(0).await;
     let client = servers.client(&[0]);
     let accepted = client.put_group(&policy("voice", 7)).await;
     accepted.expect("accepted");
-    keyed(&client, "voice").await;
+    wait_for_keys(&client, "voice").await;
     client
 }

@@ -5,7 +5,7 @@ use operator_core::association::ACCEPTED;
 use operator_core::conditions::{MIGRATED, READY, RECONCILING};
 use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_IN_CLEAR};
 use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
-use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
+use operator_core::group_member::selector::SELECTOR_MATCHES_NO_POD;
 use operator_core::group_member::status::{
     INJECTION_ALLOWED, POLICY_IN_SYNC, REGISTERED, VERSION_CURRENT,
 };
@@ -70,7 +70,7 @@ const REMEDIES: &[(&str, &str)] = &[
         "`kubectl edit securityassociation`: a Permit rule must have the network of these pods as `source` or `destination`; then `kubectl getvpn connectivity-test` shows that they are encrypted",
     ),
     (
-        SELECTOR_FITS_NO_POD,
+        SELECTOR_MATCHES_NO_POD,
         "`kubectl get pods --show-labels` shows the pods' labels; correct `spec.podSelector.matchLabels`, or delete the GroupMember if it is no longer needed",
     ),
 ];

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::finding::{Finding, Recorder};
 use super::snapshot::Snapshot;
-use crate::cluster::table::items;
+use crate::cluster::table::array_items;
 
 /// Drop reasons of the data path that indicate a problem, each with its remedy.
 const DROP_REMEDIES: &[(&str, &str)] = &[
@@ -59,7 +59,7 @@ pub(super) fn check<'a>(
                 // Older members omit this list, which `Report` cannot distinguish from an empty
                 // one. Without it, all drops are reported regardless of their age.
                 let lists_senders =
-                    items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
+                    array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);
                 check_unencrypted_drops(&report, lists_senders, &mut recorder);
                 reports.push((pod.as_str(), report));

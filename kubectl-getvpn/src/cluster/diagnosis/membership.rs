@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{is_left_behind, without_sidecar};
+use operator_core::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::labels;
-use operator_core::protection::MEMBER;
-use operator_core::selection::Selectors;
+use operator_core::protection::DEFAULT_MEMBER;
+use operator_core::selection::SelectorIndex;
 
 use super::finding::{Finding, Recorder};
 use super::snapshot::Snapshot;
@@ -23,17 +23,21 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     let Some(members) = members else {
         return;
     };
-    let selectors = Selectors::new(&members);
-    if snapshot.has_protect_label && selectors.named(MEMBER).is_none() {
+    let selectors = SelectorIndex::new(&members);
+    if snapshot.has_protect_label && selectors.get(DEFAULT_MEMBER).is_none() {
         let message = "the namespace is labelled for protection but this GroupMember is missing, so new pods are rejected";
         let remedy = "`kubectl get events --field-selector reason=NotProtected` names the missing prerequisite";
-        Recorder::new("GroupMember", MEMBER, findings).error("NotProtected", message, remedy);
+        Recorder::new("GroupMember", DEFAULT_MEMBER, findings).error(
+            "NotProtected",
+            message,
+            remedy,
+        );
     }
     check_orphans(snapshot, &selectors, findings);
     for member in &members {
         let name = member.name_any();
         let conditions = || member.status.iter().flat_map(|status| &status.conditions);
-        let pods: Vec<String> = without_sidecar(&snapshot.other_pods, &name, &selectors)
+        let pods: Vec<String> = uninjected_pod_names(&snapshot.other_pods, &name, &selectors)
             .into_iter()
             .map(|pod| format!("`{pod}`"))
             .filter(|pod| !conditions().any(|condition| condition.message.contains(pod)))
@@ -55,10 +59,10 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
 }
 
 /// Reports pods whose GroupMember was deleted and that no other GroupMember selects.
-fn check_orphans(snapshot: &Snapshot, members: &Selectors<'_>, findings: &mut Vec<Finding>) {
+fn check_orphans(snapshot: &Snapshot, members: &SelectorIndex<'_>, findings: &mut Vec<Finding>) {
     let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let pods = snapshot.pods.iter();
-    for pod in pods.filter(|pod| is_left_behind(pod, members)) {
+    for pod in pods.filter(|pod| is_orphaned(pod, members)) {
         let names = pod.labels().keys();
         for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_PREFIX)) {
             let pods = orphans.entry(member.to_owned()).or_default();

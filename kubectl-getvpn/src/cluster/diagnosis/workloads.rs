@@ -2,7 +2,7 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
+use operator_core::group_member::selector::SELECTOR_MATCHES_NO_POD;
 
 use super::finding::{Finding, Recorder};
 use super::resource::Resource;
@@ -14,8 +14,9 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| matches_template(snapshot, member)) {
         let object = format!("GroupMember/{}", member.name_any());
-        findings
-            .retain(|finding| finding.object != object || finding.reason != SELECTOR_FITS_NO_POD);
+        findings.retain(|finding| {
+            finding.object != object || finding.reason != SELECTOR_MATCHES_NO_POD
+        });
     }
     for (name, error) in &snapshot.create_failures {
         let message = format!("the API server rejects the key server pods: {error}");
@@ -55,7 +56,7 @@ mod tests {
             "metadata": {"name": "web"},
             "spec": {"podSelector": {"matchLabels": {"app": "web"}}},
             "status": {"conditions": [{
-                "type": "NoMatchingPods", "status": "True", "reason": SELECTOR_FITS_NO_POD, "message": "no pod",
+                "type": "NoMatchingPods", "status": "True", "reason": SELECTOR_MATCHES_NO_POD, "message": "no pod",
             }]},
         });
         let check_with = |labels: &[(&str, &str)]| {

@@ -6,13 +6,13 @@ use kube::ResourceExt;
 use operator_core::names;
 use serde_json::{Value, json};
 
-use super::{groups, value};
+use super::{list_groups, to_json};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServers, host_of};
-use crate::cluster::table::{Column, span};
+use crate::cluster::key_servers::{KeyServerClients, host_group_name};
+use crate::cluster::table::{Column, format_duration};
 
-pub const KEY_SERVERS: &[Column] = &[
+pub const KEY_SERVER_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("NAME", "/name"),
     Column::new("ROLE", "/role"),
@@ -39,7 +39,7 @@ pub async fn key_server_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    Ok(key_server_rows_for(connection, groups(connection, name).await?).await)
+    Ok(key_server_rows_for(connection, list_groups(connection, name).await?).await)
 }
 
 /// Returns the [`key_server_rows`] of these groups.
@@ -50,7 +50,9 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
             continue;
         }
         let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
-        let servers = match KeyServers::of(&connection.within(&space), &group).await {
+        let servers = match KeyServerClients::connect(&connection.with_namespace(&space), &group)
+            .await
+        {
             Ok(servers) => servers,
             Err(error) => {
                 let mut row = json!({"group": own, "namespace": space, "error": error.to_string()});
@@ -74,25 +76,25 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
                 .copied()
                 .filter(|peer| peer.name == *pod)
                 .max_by_key(|peer| peer.reachable.is_some());
-            rows.push(row(&group, pod, peer, status));
+            rows.push(build_row(&group, pod, peer, status));
         }
     }
     rows
 }
 
 /// Builds a key server's row from the group's status, its peers' view of it and its own response.
-fn row(
+fn build_row(
     group: &GetVpnGroup,
     pod: &str,
     peer: Option<&PeerStatus>,
-    answer: &Result<ServerStatus, ClusterError>,
+    response: &Result<ServerStatus, ClusterError>,
 ) -> Value {
-    let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
-    let host = host_of(group);
-    let identity = crds::pod::key_server_identity(&names::key_servers(&host), &space);
+    let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
+    let host = host_group_name(group);
+    let identity = crds::pod::key_server_identity(&names::key_servers(&host), &namespace);
     let mut row = json!({
-        "group": own,
-        "namespace": space,
+        "group": group_name,
+        "namespace": namespace,
         "name": pod,
         "identity": format!("FQDN:{identity}"),
         "registrationAddress": registration_address(group, &host, pod),
@@ -103,25 +105,25 @@ fn row(
         row["lag"] = peer.lag.into();
         row["voter"] = peer.voter.into();
     }
-    match answer {
+    match response {
         Ok(status) => {
             let registered: u32 = status
                 .groups
                 .iter()
-                .filter(|it| it.name == own)
+                .filter(|it| it.name == group_name)
                 .map(|it| it.members)
                 .sum();
             let sent: u64 = status.peers.iter().map(|it| it.messages_sent).sum();
             let received: u64 = status.peers.iter().map(|it| it.messages_received).sum();
-            row["role"] = value(&status.role);
+            row["role"] = to_json(&status.role);
             row["term"] = status.term.into();
             row["appliedIndex"] = status.applied_index.into();
             row["version"] = status.version.clone().into();
             row["registered"] = registered.into();
             row["messagesSent"] = sent.into();
             row["messagesReceived"] = received.into();
-            row["peers"] = value(&status.peers);
-            row["up"] = span(status.uptime_seconds.saturating_mul(1000)).into();
+            row["peers"] = to_json(&status.peers);
+            row["up"] = format_duration(status.uptime_seconds.saturating_mul(1000)).into();
         }
         Err(error) => {
             row["role"] = "NoAnswer".into();
@@ -136,15 +138,15 @@ fn registration_address(group: &GetVpnGroup, host: &str, pod: &str) -> Option<St
     let ordinal = names::ordinal(host, pod)?;
     let servers = group.status.as_ref()?.key_servers.as_ref()?;
     let mut peers = servers.peers.iter();
-    let own = peers.find(|peer| usize::try_from(peer.ordinal.0) == Ok(ordinal))?;
-    own.address.clone()
+    let entry = peers.find(|peer| usize::try_from(peer.ordinal.0) == Ok(ordinal))?;
+    entry.address.clone()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cluster::diagnosis::{Snapshot, diagnose};
-    use crate::cluster::table::{Output, render};
+    use crate::cluster::table::{OutputFormat, render};
 
     fn secondary_row(reachable: Option<bool>) -> Value {
         let group: GetVpnGroup = serde_json::from_value(json!({
@@ -174,7 +176,7 @@ mod tests {
             reachable,
             ..status.peers[1].clone()
         };
-        row(&group, "wan-ks-1", Some(&own), &Ok(status))
+        build_row(&group, "wan-ks-1", Some(&own), &Ok(status))
     }
 
     #[test]
@@ -189,9 +191,9 @@ mod tests {
 
     /// Renders the row of a secondary in a three-server cluster and returns its (heading, cell)
     /// pairs.
-    fn cells(output: Output) -> Vec<(String, String)> {
+    fn render_cells(output: OutputFormat) -> Vec<(String, String)> {
         let rows = [secondary_row(None)];
-        let table = render(output, &rows, KEY_SERVERS);
+        let table = render(output, &rows, KEY_SERVER_COLUMNS);
         let mut lines = table.lines().map(str::split_whitespace);
         let (heading, cells) = (lines.next().expect("names"), lines.next().expect("cells"));
         heading
@@ -200,32 +202,32 @@ mod tests {
             .collect()
     }
 
-    fn has(cells: &[(String, String)], column: &str, cell: &str) -> bool {
+    fn has_cell(cells: &[(String, String)], column: &str, cell: &str) -> bool {
         cells
             .iter()
-            .any(|(name, held)| name == column && held == cell)
+            .any(|(name, value)| name == column && value == cell)
     }
 
     // GET VPN row 48
     #[test]
-    fn the_wide_list_of_key_servers_says_who_where_and_with_which_priority() {
-        let wide = cells(Output::Wide);
+    fn wide_output_shows_identity_address_and_priority() {
+        let wide = render_cells(OutputFormat::Wide);
         for (column, cell) in [
             ("NAME", "wan-ks-1"),
             ("IDENTITY", "FQDN:wan-ks.shop.keyserver.getvpn"),
             ("PRIORITY", "75"),
             ("REGISTRATION-ADDRESS", "10.1.0.5"),
         ] {
-            assert!(has(&wide, column, cell), "{column}: {wide:?}");
+            assert!(has_cell(&wide, column, cell), "{column}: {wide:?}");
         }
-        let narrow = cells(Output::Table);
+        let narrow = render_cells(OutputFormat::Table);
         assert!(narrow.iter().all(|(name, _)| name != "IDENTITY"));
     }
 
     #[test]
-    fn the_wide_list_counts_what_a_key_server_says_to_all_others_and_hears() {
-        let wide = cells(Output::Wide);
-        assert!(has(&wide, "SENT", "35"), "{wide:?}");
-        assert!(has(&wide, "RECEIVED", "47"), "{wide:?}");
+    fn wide_output_sums_messages_over_all_peers() {
+        let wide = render_cells(OutputFormat::Wide);
+        assert!(has_cell(&wide, "SENT", "35"), "{wide:?}");
+        assert!(has_cell(&wide, "RECEIVED", "47"), "{wide:?}");
     }
 }

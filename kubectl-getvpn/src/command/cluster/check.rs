@@ -10,21 +10,21 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
 use operator_core::labels::{KEY_SERVER, MEMBER, ROLE};
-use operator_core::lists::distinct;
+use operator_core::lists::sorted_unique;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Session;
-use super::logs::last_lines;
+use super::logs::tail_params;
 use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
-use crate::cluster::error::{ClusterError, words};
-use crate::cluster::system_dump::{OPERATOR, SystemDump, container};
+use crate::cluster::error::{ClusterError, describe_api_error};
+use crate::cluster::system_dump::{OPERATOR_SELECTOR, SystemDump, getvpn_container};
 use crate::cluster::table::{Column, render};
 use crate::cluster::{addresses, diagnosis_context, member, resources};
-use crate::command::{Failure, verdict};
+use crate::command::{CommandError, check_exit_code};
 use crate::private_file;
 
-const FINDINGS: &[Column] = &[
+const FINDING_COLUMNS: &[Column] = &[
     Column::new("SEVERITY", "/severity"),
     Column::new("OBJECT", "/object"),
     Column::new("REASON", "/reason"),
@@ -35,31 +35,31 @@ const FINDINGS: &[Column] = &[
 const LOG_LINES: i64 = 2000;
 
 /// Diagnostic snapshots, keyed by namespace.
-type ByNamespace = BTreeMap<String, Snapshot>;
+type SnapshotsByNamespace = BTreeMap<String, Snapshot>;
 
 impl Session {
-    pub(super) async fn diagnose(&self) -> Result<ExitCode, Failure> {
-        let facts = self.facts_of_groups().await?;
-        let findings = judged(&facts);
-        let tables = self.output.is_table();
-        if tables && findings.is_empty() {
+    pub(super) async fn diagnose(&self) -> Result<ExitCode, CommandError> {
+        let facts = self.collect_related_snapshots().await?;
+        let findings = diagnose_all(&facts);
+        let is_table = self.output.is_table();
+        if is_table && findings.is_empty() {
             let count = |part: fn(&Snapshot) -> usize| facts.values().map(part).sum::<usize>();
-            say!(
+            try_println!(
                 "nothing is wrong: {} resources, {} pods, {} members checked",
                 count(|facts| facts.resources.len()),
                 count(|facts| facts.pods.len()),
                 count(|facts| facts.members.len())
             );
-        } else if tables {
+        } else if is_table {
             for (namespace, finding) in &findings {
-                let place =
+                let location =
                     if self.connection.all_namespaces || *namespace != self.connection.namespace {
                         format!(" in namespace {namespace}")
                     } else {
                         String::new()
                     };
-                say!(
-                    "{:?}  {}{place}  {}\n  {}\n  what to do: {}",
+                try_println!(
+                    "{:?}  {}{location}  {}\n  {}\n  what to do: {}",
                     finding.severity,
                     finding.object,
                     finding.reason,
@@ -68,97 +68,102 @@ impl Session {
                 );
             }
         } else {
-            say_text!("{}", render(self.output, &rows(&findings), FINDINGS));
+            try_print!(
+                "{}",
+                render(self.output, &finding_rows(&findings), FINDING_COLUMNS)
+            );
         }
-        Ok(verdict(findings.is_empty()))
+        Ok(check_exit_code(findings.is_empty()))
     }
 
     /// Collects snapshots of the selected namespaces, the namespaces of the groups they join, and
     /// the namespaces that join their groups.
-    async fn facts_of_groups(&self) -> Result<ByNamespace, ClusterError> {
-        let mut all = self.facts().await?;
-        let objects = all.values().flat_map(|facts| &facts.resources);
+    async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
+        let mut snapshots = self.collect_snapshots().await?;
+        let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);
         let missing = objects
             .flat_map(Resource::linked_namespaces)
-            .filter(|it| !all.contains_key(*it));
-        for namespace in distinct(missing.map(str::to_owned)) {
-            let there = Self {
-                connection: self.connection.within(&namespace),
+            .filter(|it| !snapshots.contains_key(*it));
+        for namespace in sorted_unique(missing.map(str::to_owned)) {
+            let session = Self {
+                connection: self.connection.with_namespace(&namespace),
                 output: self.output,
             };
-            match there.facts().await {
+            match session.collect_snapshots().await {
                 Err(error) if error.is_forbidden() => {
-                    runtime::complain!("note: skipping namespace {namespace}: {error}");
+                    runtime::print_error!("note: skipping namespace {namespace}: {error}");
                 }
-                facts => all.extend(facts?),
+                snapshot => snapshots.extend(snapshot?),
             }
         }
-        let members = all.values_mut().flat_map(|facts| &mut facts.members);
-        addresses::name_offenders(&self.connection, members.map(|(_, state)| state)).await;
-        diagnosis_context::add_labelled(&self.connection, &mut all).await;
-        Ok(all)
+        let members = snapshots
+            .values_mut()
+            .flat_map(|snapshot| &mut snapshot.members);
+        addresses::resolve_offender_names(&self.connection, members.map(|(_, state)| state)).await;
+        diagnosis_context::mark_labelled_namespaces(&self.connection, &mut snapshots).await;
+        Ok(snapshots)
     }
 
     /// Collects a diagnostic snapshot of each selected namespace.
-    async fn facts(&self) -> Result<ByNamespace, ClusterError> {
-        let to = &self.connection;
-        let mut all = ByNamespace::new();
-        let (mut unasked_servers, mut unasked_members) = (0, 0);
+    async fn collect_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
+        let connection = &self.connection;
+        let mut snapshots = SnapshotsByNamespace::new();
+        let (mut skipped_groups, mut skipped_members) = (0, 0);
         let namespace = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut groups = Vec::new();
-        for object in self.resources().await? {
+        for object in self.list_resources().await? {
             groups.extend(object.as_group().cloned());
-            let facts = all.entry(object.namespace().to_owned());
-            facts.or_default().resources.push(object);
+            let snapshot = snapshots.entry(object.namespace().to_owned());
+            snapshot.or_default().resources.push(object);
         }
-        for row in resources::key_server_rows_for(to, groups).await {
-            unasked_servers += usize::from(row["forbidden"] == true);
-            let facts = all.entry(namespace(&row["namespace"]));
-            facts.or_default().key_servers.push(row);
+        for row in resources::key_server_rows_for(connection, groups).await {
+            skipped_groups += usize::from(row["forbidden"] == true);
+            let snapshot = snapshots.entry(namespace(&row["namespace"]));
+            snapshot.or_default().key_servers.push(row);
         }
-        let ours = format!("{ROLE} in ({KEY_SERVER}, {MEMBER})");
-        for pod in to.list::<Pod>(Some(&ours), "list pods").await? {
-            let (name, own) = (pod.name_any(), pod.namespace().unwrap_or_default());
-            let facts = all.entry(own.clone()).or_default();
+        let selector = format!("{ROLE} in ({KEY_SERVER}, {MEMBER})");
+        for pod in connection.list::<Pod>(Some(&selector), "list pods").await? {
+            let (name, pod_namespace) = (pod.name_any(), pod.namespace().unwrap_or_default());
+            let snapshot = snapshots.entry(pod_namespace.clone()).or_default();
             // Query only running members. For stopped members, the container state gives the
             // reason.
-            if member::runs(&pod) {
-                match member::state(&to.within(&own), &name).await {
-                    Ok(state) => facts.members.push((name, state)),
-                    Err(error) if error.is_forbidden() => unasked_members += 1,
-                    Err(error) => facts.unreachable_members.push((name, error.to_string())),
+            if member::has_running_member(&pod) {
+                match member::fetch_state(&connection.with_namespace(&pod_namespace), &name).await {
+                    Ok(state) => snapshot.members.push((name, state)),
+                    Err(error) if error.is_forbidden() => skipped_members += 1,
+                    Err(error) => snapshot.unreachable_members.push((name, error.to_string())),
                 }
             }
-            facts.pods.push(pod);
+            snapshot.pods.push(pod);
         }
-        if unasked_servers > 0 {
-            runtime::complain!(
-                "note: the key servers of {unasked_servers} groups were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward"
+        if skipped_groups > 0 {
+            runtime::print_error!(
+                "note: the key servers of {skipped_groups} groups were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward"
             );
         }
-        if unasked_members > 0 {
-            runtime::complain!(
-                "note: {unasked_members} members were not queried: this requires permission to `create` pods/exec"
+        if skipped_members > 0 {
+            runtime::print_error!(
+                "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec"
             );
         }
-        if let Some(note) = diagnosis_context::add(to, &mut all).await? {
-            runtime::complain!("note: {note}");
+        if let Some(note) = diagnosis_context::collect(connection, &mut snapshots).await? {
+            runtime::print_error!("note: {note}");
         }
-        Ok(all)
+        Ok(snapshots)
     }
 
     /// Lists the custom resources untyped, so that one invalid object does not fail its whole list.
-    async fn resources(&self) -> Result<Vec<Resource>, ClusterError> {
-        let (to, mut resources) = (&self.connection, Vec::new());
+    async fn list_resources(&self) -> Result<Vec<Resource>, ClusterError> {
+        let (connection, mut resources) = (&self.connection, Vec::new());
         for kind in [
             ApiResource::erase::<GetVpnGroup>(&()),
             ApiResource::erase::<SecurityAssociation>(&()),
             ApiResource::erase::<GroupMember>(&()),
         ] {
-            let api: Api<DynamicObject> = if to.all_namespaces {
-                Api::all_with(to.client.clone(), &kind)
+            let api: Api<DynamicObject> = if connection.all_namespaces {
+                Api::all_with(connection.client.clone(), &kind)
             } else {
-                Api::namespaced_with(to.client.clone(), &to.namespace, &kind)
+                Api::namespaced_with(connection.client.clone(), &connection.namespace, &kind)
             };
             let list = api
                 .list(&ListParams::default())
@@ -170,65 +175,78 @@ impl Session {
     }
 
     /// Lists the operator's pods in `namespace`, or in all namespaces if it is `None`.
-    async fn operator(&self, namespace: Option<&str>) -> Result<Vec<Value>, ClusterError> {
-        let own = &self.connection;
-        let to = namespace.map_or_else(|| own.everywhere(), |it| own.within(it));
-        let pods: Vec<Pod> = to.list(Some(OPERATOR), "list the operator's pods").await?;
+    async fn list_operator_pods(
+        &self,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Value>, ClusterError> {
+        let connection = &self.connection;
+        let scoped = namespace.map_or_else(
+            || connection.with_all_namespaces(),
+            |it| connection.with_namespace(it),
+        );
+        let pods: Vec<Pod> = scoped
+            .list(Some(OPERATOR_SELECTOR), "list the operator's pods")
+            .await?;
         if pods.is_empty() {
-            let message = format!("no pod has the labels {OPERATOR}");
+            let message = format!("no pod has the labels {OPERATOR_SELECTOR}");
             return Err(ClusterError::Usage(message));
         }
-        Ok(values(&pods))
+        Ok(to_json_values(&pods))
     }
 
     pub(super) async fn system_dump(
         &self,
         path: &Path,
         operator_namespace: Option<&str>,
-    ) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let facts = self.facts().await?;
-        let findings = judged(&facts);
-        let events = to.list::<Event>(None, "list Events").await?;
-        let operator = self.operator(operator_namespace).await;
+    ) -> Result<ExitCode, CommandError> {
+        let connection = &self.connection;
+        let facts = self.collect_snapshots().await?;
+        let findings = diagnose_all(&facts);
+        let events = connection.list::<Event>(None, "list Events").await?;
+        let operator = self.list_operator_pods(operator_namespace).await;
         if let Err(error) = &operator {
-            runtime::complain!(
+            runtime::print_error!(
                 "note: the support bundle will not include the operator: {error}. Specify its namespace with --operator-namespace, or ask someone who may read pods there"
             );
         }
         let out = private_file::create(path).map_err(ClusterError::file("create", path))?;
-        let written = ClusterError::file("write", path);
+        let write_error = ClusterError::file("write", path);
         let now = runtime::clock::since_epoch().as_secs();
         let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now);
         type Part = (&'static str, fn(&Snapshot) -> Vec<Value>);
         let parts: [Part; 3] = [
-            ("resources", |facts| values(&facts.resources)),
-            ("pods", |facts| values(&facts.pods)),
-            ("key-servers", |facts| values(&facts.key_servers)),
+            ("resources", |facts| to_json_values(&facts.resources)),
+            ("pods", |facts| to_json_values(&facts.pods)),
+            ("key-servers", |facts| to_json_values(&facts.key_servers)),
         ];
         for (name, part) in parts {
             let objects: Vec<Value> = facts.values().flat_map(part).collect();
-            dump.objects(name, &objects).map_err(&written)?;
+            dump.add_objects(name, &objects).map_err(&write_error)?;
         }
-        dump.objects("events", &values(&events)).map_err(&written)?;
-        dump.objects_or_reason("operator", &operator)
-            .map_err(&written)?;
+        dump.add_objects("events", &to_json_values(&events))
+            .map_err(&write_error)?;
+        dump.add_objects_or_error("operator", &operator)
+            .map_err(&write_error)?;
         for (namespace, facts) in &facts {
             for (pod, state) in &facts.members {
                 let name = format!("members/{namespace}.{pod}.json");
-                dump.text(&name, &format!("{state:#}")).map_err(&written)?;
+                dump.add_text(&name, &format!("{state:#}"))
+                    .map_err(&write_error)?;
             }
         }
-        let pods = facts.values().flat_map(|facts| values(&facts.pods));
+        let pods = facts.values().flat_map(|facts| to_json_values(&facts.pods));
         for pod in pods.chain(operator.into_iter().flatten()) {
             let (name, text) = self.pod_log(&pod).await;
-            dump.text(&format!("logs/{name}.log"), &text)
-                .map_err(&written)?;
+            dump.add_text(&format!("logs/{name}.log"), &text)
+                .map_err(&write_error)?;
         }
-        dump.text("findings.json", &format!("{:#}", json!(rows(&findings))))
-            .map_err(&written)?;
-        let files = dump.finish().map_err(&written)?;
-        say!(
+        dump.add_text(
+            "findings.json",
+            &format!("{:#}", json!(finding_rows(&findings))),
+        )
+        .map_err(&write_error)?;
+        let files = dump.finish().map_err(&write_error)?;
+        try_println!(
             "{}: {files} files, {} findings. The bundle contains no Secrets; review it before sharing.",
             path.display(),
             findings.len()
@@ -241,16 +259,20 @@ impl Session {
     async fn pod_log(&self, pod: &Value) -> (String, String) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
-        let parameters = last_lines(container(pod), LOG_LINES);
-        let pods = self.connection.within(namespace).named::<Pod>();
+        let parameters = tail_params(getvpn_container(pod), LOG_LINES);
+        let pods = self
+            .connection
+            .with_namespace(namespace)
+            .namespaced_api::<Pod>();
         let text = pods.logs(name, &parameters).await;
-        let text = text.unwrap_or_else(|error| format!("cannot read log: {}\n", words(&error)));
+        let text = text
+            .unwrap_or_else(|error| format!("cannot read log: {}\n", describe_api_error(&error)));
         (format!("{namespace}.{name}"), text)
     }
 }
 
 /// Diagnoses each namespace and returns the findings, most severe first.
-fn judged(facts: &ByNamespace) -> Vec<(&str, Finding)> {
+fn diagnose_all(facts: &SnapshotsByNamespace) -> Vec<(&str, Finding)> {
     let mut findings = Vec::new();
     for (namespace, facts) in facts {
         let found = diagnose(facts).into_iter();
@@ -260,7 +282,7 @@ fn judged(facts: &ByNamespace) -> Vec<(&str, Finding)> {
     findings
 }
 
-fn rows(findings: &[(&str, Finding)]) -> Vec<Value> {
+fn finding_rows(findings: &[(&str, Finding)]) -> Vec<Value> {
     let rows = findings.iter().map(|(namespace, finding)| {
         let mut row = json!(finding);
         row["namespace"] = (*namespace).into();
@@ -269,6 +291,6 @@ fn rows(findings: &[(&str, Finding)]) -> Vec<Value> {
     rows.collect()
 }
 
-pub(super) fn values(objects: &[impl Serialize]) -> Vec<Value> {
+pub(super) fn to_json_values(objects: &[impl Serialize]) -> Vec<Value> {
     objects.iter().map(|it| json!(it)).collect()
 }

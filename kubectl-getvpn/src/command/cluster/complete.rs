@@ -9,63 +9,67 @@ use kube::{Api, Resource, ResourceExt};
 use operator_core::labels;
 
 use crate::cli::ClusterArguments;
-use crate::cli::completion::{Candidates, Objects};
+use crate::cli::completion::{Candidates, ObjectKind};
 use crate::cluster::connection::Connection;
 
 /// Maximum time that tab completion waits for the cluster.
-const PATIENCE: Duration = Duration::from_secs(3);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the object names that can complete the current argument, or an empty list if the cluster
 /// cannot be queried.
-pub(crate) fn names(candidates: &Candidates) -> Vec<String> {
-    let Some(objects) = candidates.objects else {
+pub(crate) fn completion_names(candidates: &Candidates) -> Vec<String> {
+    let Some(objects) = candidates.object_kind else {
         return Vec::new();
     };
-    let mut choice = ClusterArguments {
-        request_timeout: Some(PATIENCE),
+    let mut args = ClusterArguments {
+        request_timeout: Some(COMPLETION_TIMEOUT),
         ..ClusterArguments::default()
     };
     for (option, value) in &candidates.options {
         match option.as_str() {
-            "kubeconfig" => choice.kubeconfig = Some(value.into()),
-            "context" => choice.context = Some(value.clone()),
-            "namespace" => choice.namespace = Some(value.clone()),
-            "as" => choice.user = Some(value.clone()),
-            "as-group" => choice.user_groups.push(value.clone()),
+            "kubeconfig" => args.kubeconfig = Some(value.into()),
+            "context" => args.context = Some(value.clone()),
+            "namespace" => args.namespace = Some(value.clone()),
+            "as" => args.user = Some(value.clone()),
+            "as-group" => args.user_groups.push(value.clone()),
             _ => {}
         }
     }
-    let Ok(executor) = super::executor() else {
+    let Ok(executor) = super::build_runtime() else {
         return Vec::new();
     };
-    let asked = executor.block_on(async {
-        tokio::time::timeout(PATIENCE, async {
-            let to = Connection::open(&choice).await.ok()?;
-            Some(of(&to, objects).await)
+    let result = executor.block_on(async {
+        tokio::time::timeout(COMPLETION_TIMEOUT, async {
+            let connection = Connection::open(&args).await.ok()?;
+            Some(fetch_names(&connection, objects).await)
         })
         .await
     });
-    asked.ok().flatten().unwrap_or_default()
+    result.ok().flatten().unwrap_or_default()
 }
 
-async fn of(to: &Connection, objects: Objects) -> Vec<String> {
+async fn fetch_names(connection: &Connection, objects: ObjectKind) -> Vec<String> {
     match objects {
-        Objects::Groups => listed(to.named::<GetVpnGroup>(), None).await,
-        Objects::GroupMembers => listed(to.named::<GroupMember>(), None).await,
-        Objects::Pods => {
-            let members = format!("{}={}", labels::ROLE, labels::MEMBER);
-            listed(to.named::<Pod>(), Some(&members)).await
+        ObjectKind::Groups => list_names(connection.namespaced_api::<GetVpnGroup>(), None).await,
+        ObjectKind::GroupMembers => {
+            list_names(connection.namespaced_api::<GroupMember>(), None).await
         }
-        Objects::GroupsAndPods => {
-            let mut names = listed(to.named::<GetVpnGroup>(), None).await;
-            names.extend(listed(to.named::<Pod>(), Some(labels::ROLE)).await);
+        ObjectKind::Pods => {
+            let members = format!("{}={}", labels::ROLE, labels::MEMBER);
+            list_names(connection.namespaced_api::<Pod>(), Some(&members)).await
+        }
+        ObjectKind::GroupsAndPods => {
+            let mut names = list_names(connection.namespaced_api::<GetVpnGroup>(), None).await;
+            names.extend(list_names(connection.namespaced_api::<Pod>(), Some(labels::ROLE)).await);
             names
         }
-        Objects::Namespaces => listed(Api::<Namespace>::all(to.client.clone()), None).await,
+        ObjectKind::Namespaces => {
+            list_names(Api::<Namespace>::all(connection.client.clone()), None).await
+        }
     }
 }
 
-async fn listed<K>(objects: Api<K>, selector: Option<&str>) -> Vec<String>
+async fn list_names<K>(api: Api<K>, selector: Option<&str>) -> Vec<String>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
@@ -73,7 +77,7 @@ where
         label_selector: selector.map(str::to_owned),
         ..ListParams::default()
     };
-    let found = objects.list_metadata(&parameters).await;
+    let found = api.list_metadata(&parameters).await;
     let found = found.map(|found| found.items).unwrap_or_default();
     found.iter().map(ResourceExt::name_any).collect()
 }

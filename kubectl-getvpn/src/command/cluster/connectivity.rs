@@ -11,21 +11,23 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::explain::Flow;
 use operator_core::labels;
-use operator_core::services::for_place;
+use operator_core::services::for_location;
 use serde_json::json;
 
 use super::Session;
-use super::check::values;
-use crate::cluster::connectivity::{Participant, Probe, difference, in_clear, passed, probe};
+use super::check::to_json_values;
+use crate::cluster::connectivity::{
+    Participant, Probe, all_passed, count_plaintext_packets, counter_delta, probe,
+};
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::{Column, render, whole};
+use crate::cluster::table::{Column, render, render_structured};
 use crate::cluster::{addresses, member, protected_flows, resources};
-use crate::command::{Failure, verdict};
+use crate::command::{CommandError, check_exit_code};
 
 /// Maximum number of Service ports probed from each namespace.
 const MAX_SERVICE_PORTS: usize = 32;
 
-const PROBES: &[Column] = &[
+const PROBE_COLUMNS: &[Column] = &[
     Column::new("FROM", "/from"),
     Column::new("TO", "/to"),
     Column::new("BY", "/by"),
@@ -33,7 +35,7 @@ const PROBES: &[Column] = &[
     Column::new("IN-CLEAR", "/inClear"),
     Column::new("ERROR", "/error"),
 ];
-const DIFFERENCES: &[Column] = &[
+const COUNTER_COLUMNS: &[Column] = &[
     Column::new("POD", "/pod"),
     Column::new("ENCRYPTED", "/encrypted"),
     Column::new("DECRYPTED", "/decrypted"),
@@ -42,86 +44,97 @@ const DIFFERENCES: &[Column] = &[
 ];
 
 impl Session {
-    pub(super) async fn connectivity(&self, group: &str, most: u16) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let object = resources::group(to, group).await?;
-        let policy = protected_flows::policy_of(to, group).await?;
-        let all: Vec<Participant> = resources::member_pods(to, &object)
+    pub(super) async fn connectivity(
+        &self,
+        group: &str,
+        max_members: u16,
+    ) -> Result<ExitCode, CommandError> {
+        let connection = &self.connection;
+        let object = resources::get_group(connection, group).await?;
+        let policy = protected_flows::load_policy(connection, group).await?;
+        let all: Vec<Participant> = resources::member_pods(connection, &object)
             .await?
             .into_iter()
             // Skip pods without a running member. A completed Job pod still reports an IP address.
-            .filter(|(pod, _)| member::runs(pod))
+            .filter(|(pod, _)| member::has_running_member(pod))
             .filter_map(|(pod, member)| {
                 let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
                 Some(Participant {
-                    pod: member::name(to, &pod),
+                    pod: member::relative_name(connection, &pod),
                     namespace: pod.namespace()?,
-                    place: addresses::place(&pod),
+                    location: addresses::pod_location(&pod),
                     address,
                     bypass: member.spec.bypass,
                     direction: member.spec.direction,
                 })
             })
             .collect();
-        let members = spread(&all, most.into());
+        let members = select_round_robin(&all, max_members.into());
         if members.len() < 2 {
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
                 members.len(),
-                to.namespace
+                connection.namespace
             )));
         }
         let mut pairs = Vec::new();
         for from in &members {
-            for other in members.iter().filter(|other| other.pod != from.pod) {
-                pairs.push((from, other, protected_flows::flow(&policy, from, other)));
+            for peer in members.iter().filter(|peer| peer.pod != from.pod) {
+                pairs.push((
+                    from,
+                    peer,
+                    protected_flows::find_encrypted_flow(&policy, from, peer),
+                ));
             }
         }
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
             let names: Vec<&str> = members.iter().map(|it| it.pod.as_str()).collect();
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "group {group} protects nothing between any two of {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
                 names.join(", ")
             )));
         }
         let mut before = BTreeMap::new();
         for Participant { pod, .. } in &members {
-            before.insert(pod.clone(), member::state(to, pod).await?);
+            before.insert(pod.clone(), member::fetch_state(connection, pod).await?);
         }
         let mut probes = Vec::new();
-        for (from, other, flow) in pairs {
-            probes.push(probe(to, &from.pod, &other.pod, flow).await);
+        for (from, peer, flow) in pairs {
+            probes.push(probe(connection, &from.pod, &peer.pod, flow).await);
         }
         let services = match self.probe_services(&policy, &members, &all).await {
             Err(error) if error.is_forbidden() => {
-                runtime::complain!("note: Services are not tested: {error}");
+                runtime::print_error!("note: Services are not tested: {error}");
                 Vec::new()
             }
             result => result?,
         };
-        let mut differences = Vec::new();
+        let mut deltas = Vec::new();
         for (pod, before) in &before {
-            let after = member::state(to, pod).await?;
-            differences.push(difference(pod, before, &after));
+            let after = member::fetch_state(connection, pod).await?;
+            deltas.push(counter_delta(pod, before, &after));
         }
-        let whole_test = passed(&probes) && passed(&services);
-        if self.output.is_whole() {
-            let all = json!({"passed": whole_test, "probes": probes, "services": services, "members": differences});
-            say_text!("{}", whole(self.output, &all));
+        let success = all_passed(&probes) && all_passed(&services);
+        if self.output.is_structured() {
+            let all = json!({"passed": success, "probes": probes, "services": services, "members": deltas});
+            try_print!("{}", render_structured(self.output, &all));
         } else {
             probes.extend(services);
-            say!("{}", render(self.output, &values(&probes), PROBES));
-            let table = render(self.output, &values(&differences), DIFFERENCES);
-            say!("All traffic of these members during the test\n{table}");
-            let count = |answer| probes.iter().filter(|it| it.answered == answer).count();
-            let (answered, silent) = (count(Some(true)), count(Some(false)));
-            say!(
+            try_println!(
+                "{}",
+                render(self.output, &to_json_values(&probes), PROBE_COLUMNS)
+            );
+            let table = render(self.output, &to_json_values(&deltas), COUNTER_COLUMNS);
+            try_println!("All traffic of these members during the test\n{table}");
+            let count = |expected| probes.iter().filter(|it| it.answered == expected).count();
+            let (answered, unanswered) = (count(Some(true)), count(Some(false)));
+            try_println!(
                 "{answered} of {} probes got an encrypted response; unencrypted probe packets: {}",
-                answered + silent,
-                in_clear(&probes)
+                answered + unanswered,
+                count_plaintext_packets(&probes)
             );
         }
-        Ok(verdict(whole_test))
+        Ok(check_exit_code(success))
     }
 
     /// Probes each Service whose endpoints are all in `members`, using one of the `clients` per
@@ -130,19 +143,20 @@ impl Session {
         &self,
         policy: &GroupPolicy,
         clients: &[Participant],
-        all: &[Participant],
+        members: &[Participant],
     ) -> Result<Vec<Probe>, ClusterError> {
         let (mut namespaces, mut services) = (Vec::new(), Vec::new());
         for namespace in BTreeSet::from_iter(clients.iter().map(|it| &it.namespace)) {
-            let there = self.connection.within(namespace);
-            let of_users = format!("!{}", labels::GROUP);
-            let policies: Vec<NetworkPolicy> =
-                there.list(Some(&of_users), "list NetworkPolicies").await?;
+            let namespaced = self.connection.with_namespace(namespace);
+            let user_policies = format!("!{}", labels::GROUP);
+            let policies: Vec<NetworkPolicy> = namespaced
+                .list(Some(&user_policies), "list NetworkPolicies")
+                .await?;
             if policies.is_empty() {
-                services.extend(addresses::services(&there).await?);
+                services.extend(addresses::list_services(&namespaced).await?);
                 namespaces.push(namespace);
             } else {
-                runtime::complain!(
+                runtime::print_error!(
                     "note: namespace {namespace} has NetworkPolicies, which may block probes; its Services are not tested"
                 );
             }
@@ -153,7 +167,7 @@ impl Session {
             for from in clients.iter().filter(|it| it.namespace == *namespace) {
                 // A connection to the client itself would not be encrypted.
                 let is_protected = |endpoint: &Endpoint| {
-                    let to = all
+                    let to = members
                         .iter()
                         .find(|it| it.address == endpoint.address && it.pod != from.pod);
                     to.is_some_and(|to| {
@@ -161,7 +175,7 @@ impl Session {
                     })
                 };
                 let is_reachable = |address: &IpAddr| address.is_ipv4() == from.address.is_ipv4();
-                for service in for_place(&services, &from.place, &[]).services {
+                for service in for_location(&services, &from.location, &[]).services {
                     for mut port in service.ports {
                         port.endpoints.retain(|it| is_reachable(&it.address));
                         if port.protocol == ServiceProtocol::Tcp
@@ -176,7 +190,7 @@ impl Session {
                 }
             }
             if targets.len() > MAX_SERVICE_PORTS {
-                runtime::complain!(
+                runtime::print_error!(
                     "note: {MAX_SERVICE_PORTS} of {} Service ports are tested from {namespace}",
                     targets.len()
                 );
@@ -186,7 +200,7 @@ impl Session {
                     source: from.address,
                     destination,
                     protocol: ServiceProtocol::Tcp.number(),
-                    ports: Some((protected_flows::FREE, port)),
+                    ports: Some((protected_flows::PROBE_PORT, port)),
                 };
                 probes.push(
                     probe(
@@ -204,7 +218,7 @@ impl Session {
 }
 
 /// Selects up to `count` members, round-robin across namespaces.
-fn spread(all: &[Participant], count: usize) -> Vec<Participant> {
+fn select_round_robin(all: &[Participant], count: usize) -> Vec<Participant> {
     let namespaces = all.chunk_by(|a, b| a.namespace == b.namespace);
     let mut ranked: Vec<_> = namespaces.flat_map(|it| it.iter().enumerate()).collect();
     ranked.sort_by_key(|(rank, _)| *rank);

@@ -6,21 +6,21 @@ use std::process::ExitCode;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
-use operator_core::group_member::pods::{addresses, concerned};
-use operator_core::selection::Selectors;
-use operator_core::services::{Place, cluster_addresses, for_place};
+use operator_core::group_member::pods::{addresses, group_members_for_pod};
+use operator_core::selection::SelectorIndex;
+use operator_core::services::{PodLocation, cluster_addresses, for_location};
 use operator_core::sharing::GroupKey;
 use serde::Serialize;
 
 use super::Session;
-use crate::cli::Packet;
-use crate::cluster::addresses::{full_name, place, pod_at, services};
+use crate::cli::PacketArgs;
+use crate::cluster::addresses::{find_pod_by_ip, full_name, list_services, pod_location};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::whole;
+use crate::cluster::table::render_structured;
 use crate::cluster::{protected_flows, reference};
-use crate::command::Failure;
-use crate::explain::{End, Question, between};
+use crate::command::CommandError;
+use crate::explain::{PacketEndpoint, PacketQuery, explain_between};
 
 /// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
 const EPHEMERAL_PORT: u16 = 32_768;
@@ -35,34 +35,39 @@ struct Explanation {
 }
 
 impl Session {
-    pub(super) async fn explain(&self, packet: &Packet) -> Result<ExitCode, Failure> {
+    pub(super) async fn explain(&self, packet: &PacketArgs) -> Result<ExitCode, CommandError> {
         let to = &self.connection;
-        let (source, pod) = host(to, &packet.source).await?;
-        let sender = end(to, source, pod.as_ref()).await?;
+        let (source, pod) = resolve_host(to, &packet.source).await?;
+        let sender = load_endpoint(to, source, pod.as_ref()).await?;
         let mut targets = Vec::new();
-        if let Some(service) = service(to, &packet.destination).await? {
-            let there = to.within(&service.namespace().unwrap_or_default());
-            let place = pod.as_ref().map(place).unwrap_or_default();
-            for (name, question) in
-                through(&there, &service, &place, packet.question(source, source)).await?
+        if let Some(service) = resolve_service(to, &packet.destination).await? {
+            let namespaced = to.with_namespace(&service.namespace().unwrap_or_default());
+            let place = pod.as_ref().map(pod_location).unwrap_or_default();
+            for (name, query) in expand_to_endpoints(
+                &namespaced,
+                &service,
+                &place,
+                packet.to_query(source, source),
+            )
+            .await?
             {
                 targets.push((
                     Some(name),
-                    question,
-                    pod_at(&there, question.destination).await?,
+                    query,
+                    find_pod_by_ip(&namespaced, query.destination).await?,
                 ));
             }
         } else {
-            let (destination, pod) = host(to, &packet.destination).await?;
-            targets.push((None, packet.question(source, destination), pod));
+            let (destination, pod) = resolve_host(to, &packet.destination).await?;
+            targets.push((None, packet.to_query(source, destination), pod));
         }
         let mut explanations = Vec::new();
-        for (service, question, pod) in targets {
-            question.check()?;
-            let receiver = end(to, question.destination, pod.as_ref()).await?;
-            let result = match question.destination == source {
+        for (service, query, pod) in targets {
+            query.validate()?;
+            let receiver = load_endpoint(to, query.destination, pod.as_ref()).await?;
+            let result = match query.destination == source {
                 true => "the packet does not leave the pod".to_owned(),
-                false => between(&sender, &receiver, &question),
+                false => explain_between(&sender, &receiver, &query),
             };
             explanations.push(Explanation {
                 from: sender.name.clone(),
@@ -71,8 +76,8 @@ impl Session {
                 result,
             });
         }
-        if self.output.is_whole() {
-            say_text!("{}", whole(self.output, &explanations));
+        if self.output.is_structured() {
+            try_print!("{}", render_structured(self.output, &explanations));
             return Ok(ExitCode::SUCCESS);
         }
         for Explanation {
@@ -83,28 +88,33 @@ impl Session {
         } in explanations
         {
             let through = service.map(|it| format!(" through Service {it}"));
-            say!("{from} to {to}{}: {result}", through.unwrap_or_default());
+            try_println!("{from} to {to}{}: {result}", through.unwrap_or_default());
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
 /// Splits the namespace off `NAMESPACE/KIND/NAME`.
-fn locate<'a>(to: &Connection, text: &'a str) -> (Connection, &'a str) {
-    match text.split_once('/') {
-        Some((namespace, rest)) if rest.contains('/') => (to.within(namespace), rest),
-        _ => (to.here(), text),
+fn split_namespace<'a>(connection: &Connection, reference: &'a str) -> (Connection, &'a str) {
+    match reference.split_once('/') {
+        Some((namespace, rest)) if rest.contains('/') => {
+            (connection.with_namespace(namespace), rest)
+        }
+        _ => (connection.with_current_namespace(), reference),
     }
 }
 
 /// Resolves an IP address or pod reference to an address and its pod, if any.
-async fn host(to: &Connection, text: &str) -> Result<(IpAddr, Option<Pod>), ClusterError> {
+async fn resolve_host(
+    connection: &Connection,
+    text: &str,
+) -> Result<(IpAddr, Option<Pod>), ClusterError> {
     if let Ok(address) = text.parse() {
-        return Ok((address, pod_at(to, address).await?));
+        return Ok((address, find_pod_by_ip(connection, address).await?));
     }
-    let (there, text) = locate(to, text);
-    let name = reference::pod(&there, text).await?;
-    let pod: Pod = reference::object(&there, "pod", &name, "it was just deleted").await?;
+    let (namespaced, text) = split_namespace(connection, text);
+    let name = reference::resolve_pod(&namespaced, text).await?;
+    let pod: Pod = reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
     match addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(
@@ -115,22 +125,25 @@ async fn host(to: &Connection, text: &str) -> Result<(IpAddr, Option<Pod>), Clus
 
 /// Resolves a `service/NAME` reference or a cluster IP to its Service. Returns `None` for a
 /// headless Service, which the caller resolves to one of its pods.
-async fn service(to: &Connection, text: &str) -> Result<Option<Service>, ClusterError> {
+async fn resolve_service(
+    connection: &Connection,
+    text: &str,
+) -> Result<Option<Service>, ClusterError> {
     if let Ok(address) = text.parse() {
-        let all: Vec<Service> = to
-            .everywhere()
+        let all: Vec<Service> = connection
+            .with_all_namespaces()
             .list(None, "look up an address among all Services")
             .await?;
         return Ok(all
             .into_iter()
             .find(|it| cluster_addresses(it).contains(&address)));
     }
-    let (there, text) = locate(to, text);
+    let (namespaced, text) = split_namespace(connection, text);
     let Some(name) = reference::service(text) else {
         return Ok(None);
     };
-    let found = reference::object(
-        &there,
+    let found = reference::get_object(
+        &namespaced,
         "Service",
         name,
         "`kubectl get services -A` lists all Services",
@@ -141,14 +154,14 @@ async fn service(to: &Connection, text: &str) -> Result<Option<Service>, Cluster
 
 /// Translates `original` into one packet per matching Service endpoint, each paired with the
 /// Service's `NAME:PORT`.
-async fn through(
-    there: &Connection,
+async fn expand_to_endpoints(
+    connection: &Connection,
     service: &Service,
-    place: &Place,
-    asked: Question,
-) -> Result<Vec<(String, Question)>, ClusterError> {
-    let (name, (from, to)) = (full_name(service), asked.ports.unzip());
-    let all = for_place(&services(there).await?, place, &[]).services;
+    location: &PodLocation,
+    original: PacketQuery,
+) -> Result<Vec<(String, PacketQuery)>, ClusterError> {
+    let (name, (source_port, destination_port)) = (full_name(service), original.ports.unzip());
+    let all = for_location(&list_services(connection).await?, location, &[]).services;
     let mut found = Vec::new();
     for port in all
         .iter()
@@ -156,21 +169,23 @@ async fn through(
         .flat_map(|it| &it.ports)
     {
         let protocol = port.protocol.number();
-        if asked.protocol.is_some_and(|it| it != protocol) || to.is_some_and(|it| it != port.port) {
+        if original.protocol.is_some_and(|it| it != protocol)
+            || destination_port.is_some_and(|it| it != port.port)
+        {
             continue;
         }
         for endpoint in port
             .endpoints
             .iter()
-            .filter(|it| it.address.is_ipv4() == asked.source.is_ipv4())
+            .filter(|it| it.address.is_ipv4() == original.source.is_ipv4())
         {
-            let question = Question {
+            let query = PacketQuery {
                 destination: endpoint.address,
                 protocol: Some(protocol),
-                ports: Some((from.unwrap_or(EPHEMERAL_PORT), endpoint.port)),
-                ..asked
+                ports: Some((source_port.unwrap_or(EPHEMERAL_PORT), endpoint.port)),
+                ..original
             };
-            found.push((format!("{name}:{}", port.port), question));
+            found.push((format!("{name}:{}", port.port), query));
         }
     }
     if found.is_empty() {
@@ -181,18 +196,25 @@ async fn through(
     Ok(found)
 }
 
-async fn end(to: &Connection, address: IpAddr, pod: Option<&Pod>) -> Result<End, ClusterError> {
+async fn load_endpoint(
+    connection: &Connection,
+    address: IpAddr,
+    pod: Option<&Pod>,
+) -> Result<PacketEndpoint, ClusterError> {
     let mut groups = Vec::new();
     if let Some(pod) = pod {
-        let there = to.within(&pod.namespace().unwrap_or_default());
-        let members: Vec<GroupMember> = there.list(None, "list GroupMembers").await?;
-        for member in concerned(pod, &Selectors::new(&members)) {
-            let group = GroupKey::of_member(member);
-            let policy =
-                protected_flows::policy_of(&to.within(group.namespace), group.name).await?;
+        let namespaced = connection.with_namespace(&pod.namespace().unwrap_or_default());
+        let members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
+        for member in group_members_for_pod(pod, &SelectorIndex::new(&members)) {
+            let group = GroupKey::from_member(member);
+            let policy = protected_flows::load_policy(
+                &connection.with_namespace(group.namespace),
+                group.name,
+            )
+            .await?;
             groups.push((member.clone(), policy));
         }
     }
     let name = pod.map_or_else(|| address.to_string(), full_name);
-    Ok(End { name, groups })
+    Ok(PacketEndpoint { name, groups })
 }

@@ -10,38 +10,44 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 
 use super::Session;
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::cluster::addresses::full_name;
-use crate::cluster::exposure::{Peers, Row, exceptions};
-use crate::cluster::table::{age, aligned, whole};
-use crate::command::Failure;
+use crate::cluster::exposure::{ExposureRow, PeerIndex, bypass_entries};
+use crate::cluster::table::{align_columns, format_age, render_structured};
+use crate::command::CommandError;
 
 impl Session {
-    pub(super) async fn exposure(&self, if_strict: bool) -> Result<ExitCode, Failure> {
+    pub(super) async fn exposure(&self, if_strict: bool) -> Result<ExitCode, CommandError> {
         let members: Vec<GroupMember> = self.connection.list(None, "list GroupMembers").await?;
         if members.is_empty() {
-            return Err(Failure::usage(
+            return Err(CommandError::usage(
                 "there is no GroupMember, so nothing is encrypted or observed; see `kubectl getvpn protect`",
             ));
         }
-        let peers = self.peers().await;
+        let peers = self.load_peer_index().await;
         let (mut objects, mut pages) = (Vec::new(), Vec::new());
         for member in &members {
             let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
-            let mut rows = status.map(|it| peers.rows(&it.flows)).unwrap_or_default();
-            rows.retain(|it| !if_strict || it.is_cut_off_if_strict());
+            let mut rows = status
+                .map(|it| peers.aggregate(&it.flows))
+                .unwrap_or_default();
+            rows.retain(|it| !if_strict || it.is_blocked_if_strict());
             let exceptions = if if_strict {
-                exceptions(&rows)
+                bypass_entries(&rows)
             } else {
                 BTreeMap::new()
             };
-            let mut page = format!("GroupMember {}: {}\n", full_name(member), coverage(status));
+            let mut page = format!(
+                "GroupMember {}: {}\n",
+                full_name(member),
+                describe_coverage(status)
+            );
             if status.is_some() {
-                page += &table(&rows, if_strict);
+                page += &render_flow_table(&rows, if_strict);
             }
             if !exceptions.is_empty() {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
-                page += &whole(Output::Yaml, &exceptions);
+                page += &render_structured(OutputFormat::Yaml, &exceptions);
             }
             pages.push(page);
             let mut object = json!(status);
@@ -56,10 +62,10 @@ impl Session {
             }
             objects.push(object);
         }
-        say_text!(
+        try_print!(
             "{}",
-            if self.output.is_whole() {
-                whole(self.output, &objects)
+            if self.output.is_structured() {
+                render_structured(self.output, &objects)
             } else {
                 pages.join("\n")
             }
@@ -68,15 +74,20 @@ impl Session {
     }
 
     /// Builds the index of peer names. Peers that the user may not list are shown by IP address.
-    async fn peers(&self) -> Peers {
-        let (to, all) = (&self.connection, ListParams::default());
-        let pods = to.list_visible(&all, "list pods").await.unwrap_or_default();
-        let services = to
-            .list_visible(&all, "list Services")
+    async fn load_peer_index(&self) -> PeerIndex {
+        let (connection, params) = (&self.connection, ListParams::default());
+        let pods = connection
+            .list_visible(&params, "list pods")
             .await
             .unwrap_or_default();
-        let nodes = Api::<Node>::all(to.client.clone()).list(&all).await;
-        Peers::new(
+        let services = connection
+            .list_visible(&params, "list Services")
+            .await
+            .unwrap_or_default();
+        let nodes = Api::<Node>::all(connection.client.clone())
+            .list(&params)
+            .await;
+        PeerIndex::new(
             &pods,
             &services,
             &nodes.map(|it| it.items).unwrap_or_default(),
@@ -85,27 +96,30 @@ impl Session {
 }
 
 /// Describes the observation period and any gaps in the flow data.
-fn coverage(status: Option<&ExposureStatus>) -> String {
+fn describe_coverage(status: Option<&ExposureStatus>) -> String {
     let Some(status) = status else {
         return "not observed; flows are reported only by running pods that a member-to-member rule covers"
             .to_owned();
     };
-    let (since, updated) = (age(&status.since_time), age(&status.update_time));
+    let (since, updated) = (
+        format_age(&status.since_time),
+        format_age(&status.update_time),
+    );
     let mut lines = vec![format!(
         "observed for {since}, updated {updated} ago; a flow is listed for an hour after its last packet"
     )];
-    let overflow = status.overflow_time.as_ref().map(age);
+    let overflow = status.overflow_time.as_ref().map(format_age);
     lines.extend(overflow.map(|it| format!("incomplete: a pod's flow table overflowed {it} ago")));
-    for (count, what) in [
+    for (count, description) in [
         (status.omitted_flows, "more flows are not listed"),
         (status.unobserved_pods, "pods do not report"),
     ] {
-        lines.extend((count > 0).then(|| format!("incomplete: {count} {what}")));
+        lines.extend((count > 0).then(|| format!("incomplete: {count} {description}")));
     }
     lines.join("\n")
 }
 
-fn table(rows: &[Row], if_strict: bool) -> String {
+fn render_flow_table(rows: &[ExposureRow], if_strict: bool) -> String {
     if rows.is_empty() {
         return format!(
             "No {} was seen.\n",
@@ -116,7 +130,7 @@ fn table(rows: &[Row], if_strict: bool) -> String {
             }
         );
     }
-    let cells = |row: &Row| {
+    let cells = |row: &ExposureRow| {
         let direction = if row.direction == FlowDirection::Inbound {
             "in"
         } else {
@@ -139,12 +153,12 @@ fn table(rows: &[Row], if_strict: bool) -> String {
             row.workload.clone(),
             row.peer.clone(),
             format!("{direction} {port}"),
-            age(&row.last_seen_time),
+            format_age(&row.last_seen_time),
             reason.to_owned(),
         ]
     };
     let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"]
         .map(str::to_owned)
         .to_vec();
-    aligned(std::iter::once(headings).chain(rows.iter().map(cells)))
+    align_columns(std::iter::once(headings).chain(rows.iter().map(cells)))
 }

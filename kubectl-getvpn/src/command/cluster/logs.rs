@@ -11,15 +11,15 @@ use operator_core::labels;
 
 use super::Session;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{host_of, own_key_servers, pods_of};
+use crate::cluster::key_servers::{host_group_name, list_pods, require_managed_key_servers};
 use crate::cluster::{member, reference, resources};
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// Number of node agent log lines to search for one pod's entries.
-const LINES_OF_AGENT: i64 = 20_000;
+const AGENT_LOG_SEARCH_LINES: i64 = 20_000;
 
 /// Returns request parameters for the last `lines` lines of a container's log.
-pub(super) fn last_lines(container: &str, lines: i64) -> LogParams {
+pub(super) fn tail_params(container: &str, lines: i64) -> LogParams {
     LogParams {
         container: Some(container.to_owned()),
         tail_lines: Some(lines),
@@ -28,14 +28,14 @@ pub(super) fn last_lines(container: &str, lines: i64) -> LogParams {
 }
 
 impl Session {
-    pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, Failure> {
-        let pods = self.connection.named::<Pod>();
+    pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
+        let pods = self.connection.namespaced_api::<Pod>();
         // `KIND/NAME` is unambiguous, but a bare name may refer to a pod or a group.
-        let (name, one) = match (name.contains('/'), reference::group(name)) {
+        let (name, named_pod) = match (name.contains('/'), reference::group(name)) {
             (true, Ok(group)) => (group, None),
-            (kind, _) => {
-                let pod = if kind {
-                    reference::pod(&self.connection, name).await?
+            (has_kind, _) => {
+                let pod = if has_kind {
+                    reference::resolve_pod(&self.connection, name).await?
                 } else {
                     name.to_owned()
                 };
@@ -44,11 +44,11 @@ impl Session {
                 (pod, found)
             }
         };
-        if let Some(pod) = one.as_ref().filter(|pod| has_member_on_node(pod)) {
-            return self.log_of_agent(pod, tail).await;
+        if let Some(pod) = named_pod.as_ref().filter(|pod| has_member_on_node(pod)) {
+            return self.print_agent_log(pod, tail).await;
         }
         let name = name.as_str();
-        let (names, container) = match one {
+        let (names, container) = match named_pod {
             Some(pod) => {
                 let role = labels::role(&pod.metadata);
                 let container = match role {
@@ -59,10 +59,10 @@ impl Session {
             }
             None => {
                 // This lookup also reports the error if no such group exists.
-                let group = resources::group(&self.connection, name).await?;
-                own_key_servers(&group)?;
-                let host = host_of(&group);
-                let listed = pods_of(&pods, &host).await?;
+                let group = resources::get_group(&self.connection, name).await?;
+                require_managed_key_servers(&group)?;
+                let host = host_group_name(&group);
+                let listed = list_pods(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(
                         "no key server pods exist; see `kubectl -n {} describe getvpngroup {host}`",
@@ -75,20 +75,20 @@ impl Session {
                 (names, key_server::CONTAINER)
             }
         };
-        let parameters = last_lines(container, tail);
+        let parameters = tail_params(container, tail);
         let mut code = ExitCode::SUCCESS;
         for pod in names {
             match pods.logs(&pod, &parameters).await {
                 Ok(text) => {
                     for line in text.lines() {
-                        say!("[{pod}] {line}");
+                        try_println!("[{pod}] {line}");
                     }
                 }
                 // Continue with the remaining pods. Their logs are most useful when one pod has
                 // failed to start.
                 Err(source) => {
                     let error = ClusterError::api(format!("read the log of {pod}"))(source);
-                    runtime::complain!("error: {error}");
+                    runtime::print_error!("error: {error}");
                     code = ExitCode::FAILURE;
                 }
             }
@@ -97,19 +97,22 @@ impl Session {
     }
 
     /// Prints the last `tail` lines about a pod's member from the recent log of its node agent.
-    async fn log_of_agent(&self, pod: &Pod, tail: i64) -> Result<ExitCode, Failure> {
-        let (namespace, agent) = member::agent_of(&self.connection, pod).await?;
-        let parameters = last_lines(member::AGENT, LINES_OF_AGENT);
-        let there = self.connection.within(&namespace).named::<Pod>();
-        let text = there.logs(&agent, &parameters).await;
+    async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
+        let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
+        let parameters = tail_params(member::AGENT_CONTAINER, AGENT_LOG_SEARCH_LINES);
+        let pods = self
+            .connection
+            .with_namespace(&namespace)
+            .namespaced_api::<Pod>();
+        let text = pods.logs(&agent, &parameters).await;
         let text = text.map_err(ClusterError::api(format!("read the log of {agent}")))?;
         let uid = pod.uid().unwrap_or_default();
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(&uid)).collect();
-        let before = lines
+        let skip_count = lines
             .len()
             .saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
-        for line in lines.iter().skip(before) {
-            say!("[{}] {line}", pod.name_any());
+        for line in lines.iter().skip(skip_count) {
+            try_println!("[{}] {line}", pod.name_any());
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -12,12 +12,12 @@ use runtime::clock;
 use serde_json::{Value, json};
 
 use super::Session;
-use crate::cluster::addresses::with_names;
-use crate::cluster::connection::{Kind, merge};
+use crate::cluster::addresses::resolve_pod_names;
+use crate::cluster::connection::{NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
-use crate::cluster::table::{Column, age, render};
-use crate::command::{Failure, verdict};
+use crate::cluster::table::{Column, format_age, render};
+use crate::command::{CommandError, check_exit_code};
 
 const COLUMNS: &[Column] = &[
     Column::new("WAVE", "/wave"),
@@ -35,12 +35,12 @@ impl Session {
         &self,
         group: Option<String>,
         retry: bool,
-    ) -> Result<ExitCode, Failure> {
-        let (home, name) = self.at_group(group).await?;
-        let group: GetVpnGroup = resources::group(&home.connection, &name).await?;
-        let key = GroupKey::of(&group);
+    ) -> Result<ExitCode, CommandError> {
+        let (session, name) = self.resolve_group(group).await?;
+        let group: GetVpnGroup = resources::get_group(&session.connection, &name).await?;
+        let key = GroupKey::from_group(&group);
         let spec = group.spec.migration.as_ref().ok_or_else(|| {
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
             ))
         })?;
@@ -48,7 +48,7 @@ impl Session {
             .connection
             .list_visible::<GroupMember>(&ListParams::default(), "list GroupMembers")
             .await?;
-        members.retain(|it| GroupKey::of_member(it) == key);
+        members.retain(|it| GroupKey::from_member(it) == key);
         let mut rows = Vec::new();
         if let Some(status) = networks::status(&group) {
             let mut row = self.migration_row(&group, status, retry).await?;
@@ -62,15 +62,15 @@ impl Session {
             rows.push(row);
         }
         rows.sort_by_key(|it| it["wave"].as_u64());
-        say_text!("{}", render(self.output, &rows, COLUMNS));
-        Ok(verdict(rows.iter().all(|it| {
+        try_print!("{}", render(self.output, &rows, COLUMNS));
+        Ok(check_exit_code(rows.iter().all(|it| {
             it["state"] != "RolledBack" && it["state"] != "Holding"
         })))
     }
 
     /// Returns the table row for an object's migration. With `retry`, first restarts the migration
     /// if it was rolled back.
-    async fn migration_row<K: Kind>(
+    async fn migration_row<K: NamespacedResource>(
         &self,
         object: &K,
         status: &MigrationStatus,
@@ -82,8 +82,11 @@ impl Session {
                 let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
                 let patch =
                     json!({ "metadata": { "annotations": { RETRY_REQUESTED: now.to_string() } } });
-                merge(
-                    &self.connection.within(&namespace).named::<K>(),
+                merge_patch(
+                    &self
+                        .connection
+                        .with_namespace(&namespace)
+                        .namespaced_api::<K>(),
                     &name,
                     patch,
                     "request a retry",
@@ -101,10 +104,10 @@ impl Session {
             "namespace": namespace,
             "name": format!("{}/{name}", K::kind(&()).to_lowercase()),
             "step": status.step,
-            "since": age(&status.since_time),
+            "since": format_age(&status.since_time),
             "sinceTime": status.since_time,
             "state": state,
-            "reason": with_names(&self.connection, reason.unwrap_or_default()).await,
+            "reason": resolve_pod_names(&self.connection, reason.unwrap_or_default()).await,
         }))
     }
 }

@@ -5,31 +5,33 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use operator_core::network_policies::for_the_network;
+use operator_core::network_policies::companion_policy;
 use serde_json::json;
 
 use super::Session;
-use crate::cluster::table::whole;
-use crate::command::Failure;
+use crate::cluster::table::render_structured;
+use crate::command::CommandError;
 
 impl Session {
     /// Prints the companion NetworkPolicies as a `List` for `kubectl apply`.
-    pub(super) async fn network_policies(&self) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let policies: Vec<NetworkPolicy> = to.list(None, "list NetworkPolicies").await?;
-        let members: Vec<GroupMember> = to.list(None, "list GroupMembers").await?;
-        let beside: Vec<NetworkPolicy> = policies.iter().filter_map(for_the_network).collect();
+    pub(super) async fn network_policies(&self) -> Result<ExitCode, CommandError> {
+        let connection = &self.connection;
+        let policies: Vec<NetworkPolicy> = connection.list(None, "list NetworkPolicies").await?;
+        let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
+        let companions: Vec<NetworkPolicy> = policies.iter().filter_map(companion_policy).collect();
         let enforced =
             |member: &GroupMember| member.spec.network_policies == NetworkPolicyMode::Enforce;
-        if beside.is_empty() {
-            runtime::complain!("note: there is no NetworkPolicy that could stop encrypted packets");
+        if companions.is_empty() {
+            runtime::print_error!(
+                "note: there is no NetworkPolicy that could stop encrypted packets"
+            );
         } else if !members.iter().any(enforced) {
-            runtime::complain!(
+            runtime::print_error!(
                 "note: no GroupMember has `networkPolicies: Enforce`; with these policies the network lets members exchange any encrypted packets, and the traffic inside them is not filtered"
             );
         }
-        let list = json!({ "apiVersion": "v1", "kind": "List", "items": beside });
-        say_text!("{}", whole(self.output, &list));
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": companions });
+        try_print!("{}", render_structured(self.output, &list));
         Ok(ExitCode::SUCCESS)
     }
 }

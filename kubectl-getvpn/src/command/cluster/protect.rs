@@ -15,32 +15,37 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::has_member_on_node;
 use operator_core::labels;
-use operator_core::protection::{CREATED_BY, MEMBER, disallow, is_ours, listed};
+use operator_core::protection::{
+    CREATED_BY, DEFAULT_MEMBER, disallow_patch, is_created_by_protect, managed_namespace_names,
+};
 use operator_core::sharing::GroupKey;
 use runtime::clock;
 use serde_json::{Value, json};
 
 use super::Session;
-use crate::cli::{Protect, Targets};
-use crate::cluster::connection::{Connection, Kind, merge};
+use crate::cli::{NamespaceArgs, ProtectArgs};
+use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protection;
-use crate::cluster::table::whole;
-use crate::command::{Failure, verdict};
-use progress::{all_registered, condition, migrated, status, wait};
-use workloads::{is_member, pods, recreate_hint, restart};
+use crate::cluster::table::render_structured;
+use crate::command::{CommandError, check_exit_code};
+use progress::{
+    check_all_registered, check_condition, current_status, wait_for_migrations, wait_until,
+};
+use workloads::{is_member, list_eligible_pods, recreate_hint, restart_workloads};
 
 impl Session {
-    pub(super) async fn protect(&self, arguments: Protect) -> Result<ExitCode, Failure> {
-        let Protect {
+    pub(super) async fn protect(&self, arguments: ProtectArgs) -> Result<ExitCode, CommandError> {
+        let ProtectArgs {
             targets,
             group,
             placement,
             hold_seconds,
             dry_run,
         } = arguments;
-        let to = &self.connection;
-        let mut plan = protection::plan(to, &targets.namespaces, group, placement).await?;
+        let connection = &self.connection;
+        let mut plan =
+            protection::build_plan(connection, &targets.namespaces, group, placement).await?;
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
@@ -57,92 +62,105 @@ impl Session {
             };
             items.extend(namespaces.iter().map(|it| plan.member(it)));
             let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
-            say_text!("{}", whole(self.output, &list));
+            try_print!("{}", render_structured(self.output, &list));
             return Ok(ExitCode::SUCCESS);
         }
         let deadline = clock::now() + targets.timeout;
-        let (home, name) = (to.within(&plan.group.namespace), &plan.group.name.clone());
+        let (group_connection, name) = (
+            connection.with_namespace(&plan.group.namespace),
+            &plan.group.name.clone(),
+        );
         if plan.existing.is_none() {
             // Create the group last. A rerun checks only for the group, so the SecurityAssociation
             // must already exist by then.
-            create::<SecurityAssociation>(to, &association).await?;
-            create::<GetVpnGroup>(to, &group).await?;
+            create_if_missing::<SecurityAssociation>(connection, &association).await?;
+            create_if_missing::<GetVpnGroup>(connection, &group).await?;
         } else if migration.is_some() {
             let patch = json!({ "spec": { "migration": migration } });
-            merge(
-                &home.named::<GetVpnGroup>(),
+            merge_patch(
+                &group_connection.namespaced_api::<GetVpnGroup>(),
                 name,
                 patch,
                 "change the group's `migration`",
             )
             .await?;
         }
-        patch_group(&home, name, |group| {
+        patch_group(&group_connection, name, |group| {
             plan.existing = Some(group.clone());
-            plan.allow(&namespaces)
+            plan.allow_patch(&namespaces)
         })
         .await?;
-        let what = format!("group {}", plan.group);
+        let subject = format!("group {}", plan.group);
         let is_ready = async || {
-            Ok(condition(
-                &status::<GetVpnGroup>(&home, name).await?,
+            Ok(check_condition(
+                &current_status::<GetVpnGroup>(&group_connection, name).await?,
                 "Ready",
             ))
         };
-        if !wait(&what, deadline, is_ready).await? {
-            return Ok(verdict(false));
+        if !wait_until(&subject, deadline, is_ready).await? {
+            return Ok(check_exit_code(false));
         }
         for namespace in &namespaces {
-            create::<GroupMember>(to, &plan.member(namespace)).await?;
+            create_if_missing::<GroupMember>(connection, &plan.member(namespace)).await?;
             // Reset the direction, which an interrupted `unprotect` may have left at `InboundOnly`.
-            set_direction(&to.within(namespace), MemberDirection::Inherit).await?;
-            if !labels::has_injection(protection::namespace(to, namespace).await?.labels()) {
-                label_namespace(to, namespace, Some(labels::ENABLED)).await?;
+            set_direction(
+                &connection.with_namespace(namespace),
+                MemberDirection::Inherit,
+            )
+            .await?;
+            if !labels::has_injection(
+                protection::get_namespace(connection, namespace)
+                    .await?
+                    .labels(),
+            ) {
+                label_namespace(connection, namespace, Some(labels::ENABLED)).await?;
             }
         }
         for namespace in namespaces
             .iter()
             .filter(|_| plan.placement == MemberPlacement::Sidecar)
         {
-            let there = to.within(namespace);
+            let namespaced = connection.with_namespace(namespace);
             let is_allowed = async || {
-                Ok(condition(
-                    &status::<GroupMember>(&there, MEMBER).await?,
+                Ok(check_condition(
+                    &current_status::<GroupMember>(&namespaced, DEFAULT_MEMBER).await?,
                     "InjectionAllowed",
                 ))
             };
-            if !wait(&format!("injection in {namespace}"), deadline, is_allowed).await? {
-                return Ok(verdict(false));
+            if !wait_until(&format!("injection in {namespace}"), deadline, is_allowed).await? {
+                return Ok(check_exit_code(false));
             }
-            restart(&there, |pod| !is_member(pod)).await?;
+            restart_workloads(&namespaced, |pod| !is_member(pod)).await?;
         }
         let mut done = true;
         for namespace in &namespaces {
-            let there = to.within(namespace);
-            done &= wait(&format!("pods of {namespace}"), deadline, async || {
-                all_registered(&there, plan.placement).await
+            let namespaced = connection.with_namespace(namespace);
+            done &= wait_until(&format!("pods of {namespace}"), deadline, async || {
+                check_all_registered(&namespaced, plan.placement).await
             })
             .await?;
         }
-        done = done && migrated(to, &namespaces, deadline).await?;
+        done = done && wait_for_migrations(connection, &namespaces, deadline).await?;
         if done {
-            say!("Traffic between the pods of {what} is encrypted.");
+            try_println!("Traffic between the pods of {subject} is encrypted.");
         }
-        Ok(verdict(done))
+        Ok(check_exit_code(done))
     }
 
-    pub(super) async fn unprotect(&self, targets: Targets) -> Result<ExitCode, Failure> {
-        let (to, deadline) = (&self.connection, clock::now() + targets.timeout);
+    pub(super) async fn unprotect(&self, targets: NamespaceArgs) -> Result<ExitCode, CommandError> {
+        let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
         let mut members = Vec::new();
         for namespace in &targets.namespaces {
-            protection::namespace(to, namespace).await?;
-            let found: Vec<GroupMember> =
-                to.within(namespace).list(None, "list GroupMembers").await?;
+            protection::get_namespace(connection, namespace).await?;
+            let found: Vec<GroupMember> = connection
+                .with_namespace(namespace)
+                .list(None, "list GroupMembers")
+                .await?;
             let member = found
                 .into_iter()
-                .find(|it| it.name_any() == MEMBER && is_ours(&it.metadata));
+                .find(|it| it.name_any() == DEFAULT_MEMBER && is_created_by_protect(&it.metadata));
             members.push(member.ok_or_else(|| {
-                Failure::usage(format!(
+                CommandError::usage(format!(
                     "`protect` was not used on namespace `{namespace}`.\nNothing was changed."
                 ))
             })?);
@@ -150,26 +168,34 @@ impl Session {
         let migrating = members.iter().filter(|it| it.migration().is_some());
         let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
         for namespace in &migrating {
-            set_direction(&to.within(namespace), MemberDirection::InboundOnly).await?;
+            set_direction(
+                &connection.with_namespace(namespace),
+                MemberDirection::InboundOnly,
+            )
+            .await?;
         }
-        if !migrated(to, &migrating, deadline).await? {
-            return Ok(verdict(false));
+        if !wait_for_migrations(connection, &migrating, deadline).await? {
+            return Ok(check_exit_code(false));
         }
         // Stop injecting members into new pods. Keep the GroupMember until the existing pods have
         // left the group.
         for namespace in &targets.namespaces {
-            let there = to.within(namespace);
-            label_namespace(to, namespace, None).await?;
-            restart(&there, |pod| is_member(pod) && !has_member_on_node(pod)).await?;
+            let namespaced = connection.with_namespace(namespace);
+            label_namespace(connection, namespace, None).await?;
+            restart_workloads(&namespaced, |pod| {
+                is_member(pod) && !has_member_on_node(pod)
+            })
+            .await?;
         }
         for (namespace, member) in targets.namespaces.iter().zip(&members) {
-            let (there, mut labelled) = (to.within(namespace), BTreeSet::new());
+            let (namespaced, mut labelled) =
+                (connection.with_namespace(namespace), BTreeSet::new());
             let have_left = async || {
-                let mut pods = pods(&there).await?;
+                let mut pods = list_eligible_pods(&namespaced).await?;
                 pods.retain(is_member);
                 for pod in pods.iter().filter(|it| has_member_on_node(it)) {
                     if labelled.insert(pod.name_any()) {
-                        label_pod(&there, &pod.name_any(), Some(labels::DISABLED)).await?;
+                        label_pod(&namespaced, &pod.name_any(), Some(labels::DISABLED)).await?;
                     }
                 }
                 Ok(pods.first().map_or(Ok(()), |first| {
@@ -180,32 +206,36 @@ impl Session {
                     ))
                 }))
             };
-            if !wait(&format!("pods of {namespace}"), deadline, have_left).await? {
-                return Ok(verdict(false));
+            if !wait_until(&format!("pods of {namespace}"), deadline, have_left).await? {
+                return Ok(check_exit_code(false));
             }
-            let deleted = there
-                .named::<GroupMember>()
-                .delete(MEMBER, &DeleteParams::default())
+            let deleted = namespaced
+                .namespaced_api::<GroupMember>()
+                .delete(DEFAULT_MEMBER, &DeleteParams::default())
                 .await;
             deleted.map_err(ClusterError::api("delete the GroupMember"))?;
-            let ours = ListParams::default().labels(&format!("{}={}", CREATED_BY.0, CREATED_BY.1));
-            let policies = there.named::<NetworkPolicy>();
+            let created_by_plugin =
+                ListParams::default().labels(&format!("{}={}", CREATED_BY.0, CREATED_BY.1));
+            let policies = namespaced.namespaced_api::<NetworkPolicy>();
             let deleted = policies
-                .delete_collection(&DeleteParams::default(), &ours)
+                .delete_collection(&DeleteParams::default(), &created_by_plugin)
                 .await;
             deleted.map_err(ClusterError::api("delete the `getvpn-` NetworkPolicies"))?;
             for pod in &labelled {
-                label_pod(&there, pod, None).await?;
+                label_pod(&namespaced, pod, None).await?;
             }
-            let key = GroupKey::of_member(member);
-            let home = to.within(key.namespace);
-            let group = patch_group(&home, key.name, |it| disallow(it, namespace)).await?;
+            let key = GroupKey::from_member(member);
+            let group_connection = connection.with_namespace(key.namespace);
+            let group = patch_group(&group_connection, key.name, |it| {
+                disallow_patch(it, namespace)
+            })
+            .await?;
             if group
                 .as_ref()
-                .and_then(listed)
+                .and_then(managed_namespace_names)
                 .is_some_and(|names| names.is_empty())
             {
-                say!(
+                try_println!(
                     "No namespace uses group {key} now. To remove it: kubectl delete getvpngroup,securityassociation {} -n {}",
                     key.name,
                     key.namespace
@@ -216,11 +246,14 @@ impl Session {
     }
 }
 
-async fn set_direction(there: &Connection, direction: MemberDirection) -> Result<(), ClusterError> {
+async fn set_direction(
+    namespaced: &Connection,
+    direction: MemberDirection,
+) -> Result<(), ClusterError> {
     let patch = json!({ "spec": { "direction": direction } });
-    merge(
-        &there.named::<GroupMember>(),
-        MEMBER,
+    merge_patch(
+        &namespaced.namespaced_api::<GroupMember>(),
+        DEFAULT_MEMBER,
         patch,
         "change the GroupMember's `direction`",
     )
@@ -229,17 +262,20 @@ async fn set_direction(there: &Connection, direction: MemberDirection) -> Result
 
 /// Creates an object if it does not exist. An existing object is left unchanged, because the user
 /// may have edited it.
-async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure> {
+async fn create_if_missing<K: NamespacedResource>(
+    connection: &Connection,
+    object: &Value,
+) -> Result<(), CommandError> {
     let [namespace, name] =
         ["namespace", "name"].map(|it| object["metadata"][it].as_str().unwrap_or_default());
-    let (api, what) = (
-        to.within(namespace).named::<K>(),
+    let (api, subject) = (
+        connection.with_namespace(namespace).namespaced_api::<K>(),
         format!("{} {namespace}/{name}", K::kind(&())),
     );
     let existing = api
         .get_opt(name)
         .await
-        .map_err(ClusterError::api(format!("read {what}")))?;
+        .map_err(ClusterError::api(format!("read {subject}")))?;
     if existing.is_none() {
         let applied = api
             .patch(
@@ -248,8 +284,8 @@ async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure>
                 &Patch::Apply(object),
             )
             .await;
-        applied.map_err(ClusterError::api(format!("create {what}")))?;
-        say!("{what}: created");
+        applied.map_err(ClusterError::api(format!("create {subject}")))?;
+        try_println!("{subject}: created");
     }
     Ok(())
 }
@@ -257,11 +293,11 @@ async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure>
 /// Applies the merge patch that `change` computes for a group, retrying on conflict. Returns the
 /// group, if it exists.
 async fn patch_group(
-    home: &Connection,
+    group_connection: &Connection,
     name: &str,
     mut change: impl FnMut(&GetVpnGroup) -> Option<Value>,
 ) -> Result<Option<GetVpnGroup>, ClusterError> {
-    let api = home.named::<GetVpnGroup>();
+    let api = group_connection.namespaced_api::<GetVpnGroup>();
     loop {
         let group = api
             .get_opt(name)
@@ -285,13 +321,13 @@ async fn patch_group(
 }
 
 async fn label_namespace(
-    to: &Connection,
+    connection: &Connection,
     name: &str,
     value: Option<&str>,
 ) -> Result<(), ClusterError> {
     let patch = json!({ "metadata": { "labels": { labels::INJECTION: value } } });
-    merge(
-        &Api::<Namespace>::all(to.client.clone()),
+    merge_patch(
+        &Api::<Namespace>::all(connection.client.clone()),
         name,
         patch,
         "label the namespace",
@@ -300,10 +336,16 @@ async fn label_namespace(
 }
 
 async fn label_pod(
-    there: &Connection,
+    namespaced: &Connection,
     name: &str,
     value: Option<&str>,
 ) -> Result<(), ClusterError> {
     let patch = json!({ "metadata": { "labels": { labels::INJECT: value } } });
-    merge(&there.named::<Pod>(), name, patch, "label a pod").await
+    merge_patch(
+        &namespaced.namespaced_api::<Pod>(),
+        name,
+        patch,
+        "label a pod",
+    )
+    .await
 }

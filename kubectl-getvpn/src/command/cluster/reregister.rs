@@ -8,22 +8,22 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::labels;
-use operator_core::sharing::names_local_group;
+use operator_core::sharing::references_local_group;
 use serde_json::Value;
 
 use super::Session;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::{member, reference, resources};
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// Maximum number of concurrent re-registrations, so that key servers keep capacity for other
 /// members.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_REGISTRATIONS: usize = 8;
 /// Maximum time to wait for one member to re-register.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls of a member's state.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Session {
     pub(super) async fn reregister_pod(
@@ -31,16 +31,16 @@ impl Session {
         pod: &str,
         fresh: bool,
         dry_run: bool,
-    ) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let pod = &reference::pod(to, pod).await?;
+    ) -> Result<ExitCode, CommandError> {
+        let connection = &self.connection;
+        let pod = &reference::resolve_pod(connection, pod).await?;
         if dry_run {
             // Check that the sidecar responds, as a real run would require.
-            member::state(to, pod).await?;
-            say!("{pod} would register again with all its groups. Nothing was changed.");
+            member::fetch_state(connection, pod).await?;
+            try_println!("{pod} would register again with all its groups. Nothing was changed.");
         } else {
-            member::reregister(to, pod, fresh).await?;
-            say!("{pod} registers again with all its groups");
+            member::reregister(connection, pod, fresh).await?;
+            try_println!("{pod} registers again with all its groups");
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -49,47 +49,50 @@ impl Session {
         &self,
         group: &str,
         dry_run: bool,
-    ) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let object = resources::group(to, group).await?;
-        let number = object.spec.group_id;
-        let pods = resources::member_pods(to, &object).await?;
-        let members = to.here().list(None, "list GroupMembers").await?;
-        let machines = machines(&members, &pods, group);
-        if !machines.is_empty() {
-            runtime::complain!(
+    ) -> Result<ExitCode, CommandError> {
+        let connection = &self.connection;
+        let object = resources::get_group(connection, group).await?;
+        let group_id = object.spec.group_id;
+        let pods = resources::member_pods(connection, &object).await?;
+        let members = connection
+            .with_current_namespace()
+            .list(None, "list GroupMembers")
+            .await?;
+        let gateways = gateway_names(&members, &pods, group);
+        if !gateways.is_empty() {
+            runtime::print_error!(
                 "note: this command cannot re-register gateways and VMs: {}. On each of them, run `gm-sidecar reregister --config /etc/getvpn/gm.yaml`",
-                machines.join(", ")
+                gateways.join(", ")
             );
         }
         // Skip sidecars that are not running; they register when they start.
         let mut names: Vec<String> = pods
             .iter()
-            .filter(|(pod, _)| member::runs(pod))
-            .map(|(pod, _)| member::name(to, pod))
+            .filter(|(pod, _)| member::has_running_member(pod))
+            .map(|(pod, _)| member::relative_name(connection, pod))
             .collect();
         names.sort();
         if names.is_empty() {
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "group {group} has no pods with a running sidecar in namespace {}",
-                to.namespace
+                connection.namespace
             )));
         }
         if dry_run {
             for pod in &names {
-                say!("{pod} would register again");
+                try_println!("{pod} would register again");
             }
-            say!(
-                "{} pods of {group}, {AT_ONCE} at a time. Nothing was changed.",
+            try_println!(
+                "{} pods of {group}, {MAX_CONCURRENT_REGISTRATIONS} at a time. Nothing was changed.",
                 names.len()
             );
             return Ok(ExitCode::SUCCESS);
         }
-        let failed = a_few_at_a_time(
+        let failed = register_concurrently(
             &names,
-            |pod| register_again(to, pod, number),
+            |pod| reregister_and_wait(connection, pod, group_id),
             |line| {
-                say!("{line}");
+                try_println!("{line}");
                 Ok(())
             },
         )
@@ -97,7 +100,7 @@ impl Session {
         if failed == 0 {
             return Ok(ExitCode::SUCCESS);
         }
-        runtime::complain!(
+        runtime::print_error!(
             "error: {failed} of {} pods did not register again",
             names.len()
         );
@@ -107,29 +110,29 @@ impl Session {
 
 /// Registers `pods`, [`MAX_CONCURRENT_REGISTRATIONS`] at a time, and calls `report` for each
 /// success. Returns the number of failures.
-async fn a_few_at_a_time<'a, F>(
+async fn register_concurrently<'a, F>(
     pods: &'a [String],
     register: impl Fn(&'a str) -> F,
-    mut tell: impl FnMut(String) -> Result<(), Failure>,
-) -> Result<usize, Failure>
+    mut report: impl FnMut(String) -> Result<(), CommandError>,
+) -> Result<usize, CommandError>
 where
     F: Future<Output = Result<(), ClusterError>>,
 {
-    let asked = pods.iter().map(|pod| {
+    let pending = pods.iter().map(|pod| {
         let registration = register(pod.as_str());
         async move { (pod, registration.await) }
     });
-    let mut answers = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
+    let mut results = futures::stream::iter(pending).buffer_unordered(MAX_CONCURRENT_REGISTRATIONS);
     let (mut done, mut failed) = (0_usize, 0_usize);
-    while let Some((pod, answer)) = answers.next().await {
-        match answer {
+    while let Some((pod, result)) = results.next().await {
+        match result {
             Ok(()) => {
                 done += 1;
-                tell(format!("{pod} registered again ({done} of {})", pods.len()))?;
+                report(format!("{pod} registered again ({done} of {})", pods.len()))?;
             }
             Err(error) => {
                 failed += 1;
-                runtime::complain!("error: {error}");
+                runtime::print_error!("error: {error}");
             }
         }
     }
@@ -137,47 +140,51 @@ where
 }
 
 /// Triggers re-registration of a member, and waits until it has registered with `group`.
-async fn register_again(to: &Connection, pod: &str, group: i32) -> Result<(), ClusterError> {
-    let before = registrations(&member::state(to, pod).await?, group);
-    member::reregister(to, pod, false).await?;
-    let deadline = runtime::clock::now() + PATIENCE;
+async fn reregister_and_wait(
+    connection: &Connection,
+    pod: &str,
+    group: i32,
+) -> Result<(), ClusterError> {
+    let before = registration_count(&member::fetch_state(connection, pod).await?, group);
+    member::reregister(connection, pod, false).await?;
+    let deadline = runtime::clock::now() + REGISTRATION_TIMEOUT;
     loop {
-        let now = registrations(&member::state(to, pod).await?, group);
-        if now.is_some() && now != before {
+        let current = registration_count(&member::fetch_state(connection, pod).await?, group);
+        if current.is_some() && current != before {
             return Ok(());
         }
         if runtime::clock::now() >= deadline {
             return Err(ClusterError::Member {
-                pod: format!("{}/{pod}", to.namespace),
+                pod: format!("{}/{pod}", connection.namespace),
                 message: format!(
                     "did not register within {} seconds; it keeps retrying and uses its current keys. Run `kubectl getvpn encrypt-status {pod}` for the reason",
-                    PATIENCE.as_secs()
+                    REGISTRATION_TIMEOUT.as_secs()
                 ),
             });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns a member's registration count for `group`, or `None` if it is not currently registered.
-fn registrations(state: &Value, group: i32) -> Option<u64> {
+fn registration_count(state: &Value, group: i32) -> Option<u64> {
     let mut groups = state["groups"].as_array()?.iter();
-    let own = groups.find(|own| own["groupID"] == group && own["registered"] == true)?;
-    own["registrations"].as_u64()
+    let entry = groups.find(|entry| entry["groupID"] == group && entry["registered"] == true)?;
+    entry["registrations"].as_u64()
 }
 
 /// Returns the names of the group's gateway and VM GroupMembers, which have no pod selector and are
 /// not referenced by any pod.
-fn machines(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
+fn gateway_names(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
-        let label = labels::membership(name);
+        let label = labels::membership_key(name);
         !pods
             .iter()
             .any(|(pod, _)| pod.labels().contains_key(&label))
     };
     members
         .iter()
-        .filter(|member| names_local_group(member, group))
+        .filter(|member| references_local_group(member, group))
         .filter(|member| member.spec.pod_selector.is_none())
         .map(ResourceExt::name_any)
         .filter(without_pods)
@@ -195,7 +202,7 @@ mod tests {
     use crate::cli::Arguments;
 
     #[test]
-    fn either_a_pod_registers_again_or_a_group_whose_members_keep_their_keys() {
+    fn requires_pod_or_group_and_rejects_fresh_for_group() {
         let accepted = |line: &str| {
             let words = format!("getvpn reregister {line}");
             Arguments::try_parse_from(words.split_whitespace()).is_ok()
@@ -214,50 +221,52 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_register_a_few_at_a_time_and_one_that_fails_keeps_no_other_from_it() {
-        let pods: Vec<String> = (0..3 * AT_ONCE).map(|number| number.to_string()).collect();
-        let (under_way, most) = (&Cell::new(0_usize), &Cell::new(0_usize));
-        let mut told: Vec<String> = Vec::new();
-        let failed = a_few_at_a_time(
+    async fn limits_concurrency_and_continues_after_failure() {
+        let pods: Vec<String> = (0..3 * MAX_CONCURRENT_REGISTRATIONS)
+            .map(|number| number.to_string())
+            .collect();
+        let (in_flight, max_in_flight) = (&Cell::new(0_usize), &Cell::new(0_usize));
+        let mut reported: Vec<String> = Vec::new();
+        let failed = register_concurrently(
             &pods,
             |pod| async move {
-                under_way.set(under_way.get() + 1);
-                most.set(most.get().max(under_way.get()));
+                in_flight.set(in_flight.get() + 1);
+                max_in_flight.set(max_in_flight.get().max(in_flight.get()));
                 tokio::task::yield_now().await;
-                under_way.set(under_way.get() - 1);
+                in_flight.set(in_flight.get() - 1);
                 match pod {
                     "1" => Err(ClusterError::Usage("no answer".to_owned())),
                     _ => Ok(()),
                 }
             },
             |line| {
-                told.push(line);
+                reported.push(line);
                 Ok(())
             },
         )
         .await;
         assert_eq!(failed.expect("reporting succeeds"), 1);
-        assert_eq!(most.get(), AT_ONCE);
-        let last = told.last().expect("a line");
-        let others = format!("({} of {})", pods.len() - 1, pods.len());
-        assert!(last.ends_with(&others), "{last}");
+        assert_eq!(max_in_flight.get(), MAX_CONCURRENT_REGISTRATIONS);
+        let last = reported.last().expect("a line");
+        let expected = format!("({} of {})", pods.len() - 1, pods.len());
+        assert!(last.ends_with(&expected), "{last}");
     }
 
     #[test]
-    fn a_member_has_registered_again_when_the_group_asked_for_admitted_it_once_more() {
+    fn registration_count_requires_registration_with_the_group() {
         let state = |registered: bool, count: u64| {
             json!({"groups": [
                 {"groupID": 8, "registered": true, "registrations": 1},
                 {"groupID": 7, "registered": registered, "registrations": count},
             ]})
         };
-        assert_eq!(registrations(&state(true, 3), 7), Some(3));
-        assert_eq!(registrations(&state(false, 3), 7), None);
-        assert_eq!(registrations(&json!({"groups": []}), 7), None);
+        assert_eq!(registration_count(&state(true, 3), 7), Some(3));
+        assert_eq!(registration_count(&state(false, 3), 7), None);
+        assert_eq!(registration_count(&json!({"groups": []}), 7), None);
     }
 
     #[test]
-    fn gateways_of_the_group_are_named_and_pods_are_not_taken_for_them() {
+    fn gateway_names_exclude_pod_members_and_other_groups() {
         let member = |name: &str, group: &str, selector: &Value| -> GroupMember {
             serde_json::from_value(json!({
                 "apiVersion": "getvpn.dev/v1alpha1",
@@ -274,10 +283,10 @@ mod tests {
             member("annotated", "wan", &Value::Null),
         ];
         let pod: Pod = serde_json::from_value(json!({
-            "metadata": {"name": "a", "labels": {(labels::membership("annotated")): ""}},
+            "metadata": {"name": "a", "labels": {(labels::membership_key("annotated")): ""}},
         }))
         .expect("a pod");
         let pods = [(pod, members[3].clone())];
-        assert_eq!(machines(&members, &pods, "wan"), ["edge"]);
+        assert_eq!(gateway_names(&members, &pods, "wan"), ["edge"]);
     }
 }

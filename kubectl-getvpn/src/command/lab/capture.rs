@@ -9,9 +9,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::show;
-use crate::cli::Output;
-use crate::cluster::table::whole;
-use crate::command::verdict;
+use crate::cli::OutputFormat;
+use crate::cluster::table::render_structured;
+use crate::command::check_exit_code;
 use testbed::capture::{Audit, CaptureFile, Frame, LiveCapture};
 use testbed::error::LabError;
 use testbed::namespace;
@@ -20,14 +20,14 @@ use testbed::state::Lab;
 /// A pcapng file being written, with a map from kernel interface index to pcapng interface ID.
 struct Recording {
     file: CaptureFile<BufWriter<File>>,
-    numbers: HashMap<usize, u32>,
+    interface_ids: HashMap<usize, u32>,
     path: PathBuf,
 }
 
 impl Recording {
     fn new(lab: &Lab, path: &Path) -> Result<Self, LabError> {
-        let names = lab.on_core();
-        let numbers = namespace::interface_indices(&lab.lab_name().core_namespace(), &names)?
+        let names = lab.core_interfaces();
+        let interface_ids = namespace::interface_indices(&lab.lab_name().core_namespace(), &names)?
             .into_iter()
             .zip(0_u32..)
             .collect();
@@ -36,18 +36,18 @@ impl Recording {
             CaptureFile::new(BufWriter::new(out), &names).map_err(LabError::file("write", path))?;
         Ok(Self {
             file,
-            numbers,
+            interface_ids,
             path: path.to_owned(),
         })
     }
 
-    fn frame(&mut self, frame: &Frame<'_>) -> Result<(), LabError> {
+    fn write_frame(&mut self, frame: &Frame<'_>) -> Result<(), LabError> {
         // Skip the core's loopback device, which is not a lab link.
-        let Some(number) = self.numbers.get(&frame.interface) else {
+        let Some(interface_id) = self.interface_ids.get(&frame.interface) else {
             return Ok(());
         };
         self.file
-            .packet(*number, frame.time, frame.bytes)
+            .write_packet(*interface_id, frame.time, frame.bytes)
             .map_err(LabError::file("write", &self.path))
     }
 }
@@ -55,33 +55,33 @@ impl Recording {
 pub(super) fn capture(
     lab: &Lab,
     write: Option<&Path>,
-    (length, count): (Duration, u64),
-    output: Output,
+    (duration, count): (Duration, u64),
+    output: OutputFormat,
 ) -> Result<ExitCode, LabError> {
     let recording = write.map(|path| Recording::new(lab, path)).transpose()?;
-    let (enough, ended) = mpsc::channel();
-    let judge = (Audit::new(lab, &[]), recording);
+    let (done_tx, done_rx) = mpsc::channel();
+    let state = (Audit::new(lab, &[]), recording);
     let mut seen = 0;
     let live = LiveCapture::start(
         &lab.lab_name().core_namespace(),
-        judge,
+        state,
         move |(audit, recording), frame| {
             if seen == count {
                 // The send result is irrelevant: if the time limit expired first, the receiver is
                 // no longer waiting.
-                let _ = enough.send(());
+                let _ = done_tx.send(());
                 return Ok(());
             }
             seen += 1;
-            audit.frame(frame.bytes);
+            audit.inspect_frame(frame.bytes);
             recording
                 .as_mut()
-                .map_or(Ok(()), |recording| recording.frame(frame))
+                .map_or(Ok(()), |recording| recording.write_frame(frame))
         },
     )?;
-    runtime::complain!("capturing for {} s", length.as_secs());
+    runtime::print_error!("capturing for {} s", duration.as_secs());
     // This also returns early if the capture fails, because that closes the channel.
-    let _ = ended.recv_timeout(length);
+    let _ = done_rx.recv_timeout(duration);
     let ((audit, recording), dropped) = live.finish()?;
     if let Some(recording) = recording {
         recording
@@ -90,10 +90,10 @@ pub(super) fn capture(
             .map_err(LabError::file("write", &recording.path))?;
     }
     let report = audit.report(dropped);
-    if output.is_whole() {
-        say_text!("{}", whole(output, &report));
+    if output.is_structured() {
+        try_print!("{}", render_structured(output, &report));
     } else {
         show::capture(&report)?;
     }
-    Ok(verdict(report.is_clean()))
+    Ok(check_exit_code(report.is_clean()))
 }

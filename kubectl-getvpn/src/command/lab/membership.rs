@@ -11,9 +11,9 @@ use testbed::state::{Lab, Node, NodeRole};
 use testbed::{control, node_control};
 
 /// Maximum time to wait for a readmitted member to register.
-const ADMITTED_LIMIT: Duration = Duration::from_secs(60);
+const READMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
+fn find_member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
     let node = lab.node(name)?;
     if node.role == NodeRole::Member {
         return Ok(node);
@@ -24,7 +24,7 @@ fn member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
 }
 
 pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
-    let node = member(lab, name)?;
+    let node = find_member(lab, name)?;
     let request = AdmitRequest {
         member: node.identity.clone(),
     };
@@ -37,14 +37,14 @@ pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
     if node.is_running() {
         // Trigger registration now instead of waiting for the member's next retry.
         control::request(node, "POST", "/v1/reregister")?;
-        node_control::wait_serving(lab, name, ADMITTED_LIMIT)?;
+        node_control::wait_ready(lab, name, READMISSION_TIMEOUT)?;
     }
-    say!("{name} may register again in {}", node.groups.join(", "));
+    try_println!("{name} may register again in {}", node.groups.join(", "));
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
-    let node = member(lab, name)?;
+    let node = find_member(lab, name)?;
     let request = EvictRequest {
         member: node.identity.clone(),
     };
@@ -54,11 +54,11 @@ pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
         let accepted = admin.group_call(lab, group, async |client| {
             client.evict(group, &request).await
         })?;
-        say!(
+        try_println!(
             "{name} is evicted from {group}; {} members get new keys",
             accepted.members
         );
-        let confirmed = super::confirm(lab, group, accepted)?;
+        let confirmed = super::wait_for_rekey_acks(lab, group, accepted)?;
         if confirmed != ExitCode::SUCCESS {
             code = confirmed;
         }

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::Output;
-use crate::cluster::table::{aligned, items, text, whole};
+use crate::cli::OutputFormat;
+use crate::cluster::table::{align_columns, array_items, display_value, render_structured};
 use testbed::admin::Admin;
 use testbed::capture::AuditReport;
 use testbed::control;
@@ -11,42 +11,50 @@ use testbed::error::LabError;
 use testbed::state::{Lab, Node};
 
 /// Prints the status of a lab's key servers and members.
-pub(crate) fn status(lab: &Lab, output: Output) -> Result<(), LabError> {
+pub(crate) fn status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
     let admin = Admin::new(lab.lab_name())?;
     let key_servers: Vec<Value> = lab
         .key_servers()
-        .map(|node| key_server(&admin, node))
+        .map(|node| key_server_status(&admin, node))
         .collect();
-    let members: Vec<Value> = lab.members().map(member).collect();
+    let members: Vec<Value> = lab.members().map(member_status).collect();
     let all = json!({ "lab": lab.name, "keyServers": key_servers, "members": members });
     match output {
-        Output::Json | Output::Yaml => say_text!("{}", whole(output, &all)),
-        Output::Name | Output::Table | Output::Wide => {
-            say!("{}", key_server_table(&key_servers, output == Output::Wide));
+        OutputFormat::Json | OutputFormat::Yaml => {
+            try_print!("{}", render_structured(output, &all))
+        }
+        OutputFormat::Name | OutputFormat::Table | OutputFormat::Wide => {
+            try_println!(
+                "{}",
+                key_server_table(&key_servers, output == OutputFormat::Wide)
+            );
             let names = lab.groups.iter().map(|group| &group.policy);
             let names: Vec<(u32, &str)> = names
                 .map(|policy| (policy.group_id, policy.name.as_str()))
                 .collect();
-            say!("{}", member_table(&members, &names, output == Output::Wide));
+            try_println!(
+                "{}",
+                member_table(&members, &names, output == OutputFormat::Wide)
+            );
         }
     }
     Ok(())
 }
 
-fn key_server(admin: &Admin, node: &Node) -> Value {
-    let answer = node.is_running().then(|| admin.status(node).ok()).flatten();
+fn key_server_status(admin: &Admin, node: &Node) -> Value {
+    let status = node.is_running().then(|| admin.status(node).ok()).flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
         "priority": node.priority,
         "identity": node.identity,
         "registration": node.addresses.ipv4,
-        "status": answer,
+        "status": status,
     })
 }
 
-fn member(node: &Node) -> Value {
-    let answer = node
+fn member_status(node: &Node) -> Value {
+    let status = node
         .is_running()
         .then(|| control::status(node).ok())
         .flatten();
@@ -55,19 +63,22 @@ fn member(node: &Node) -> Value {
         "running": node.is_running(),
         "address": node.addresses.ipv4,
         "groups": node.groups,
-        "status": answer,
+        "status": status,
     })
 }
 
 /// Returns the sum of a JSON object's integer values.
-fn sum(counters: &Value) -> u64 {
+fn sum_counters(counters: &Value) -> u64 {
     let counters = counters.as_object().into_iter().flatten();
     counters.filter_map(|(_, count)| count.as_u64()).sum()
 }
 
 fn key_server_table(key_servers: &[Value], wide: bool) -> String {
     let headings = "KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY";
-    let mut rows = vec![heading(headings, wide.then_some("IDENTITY\tREGISTRATION"))];
+    let mut rows = vec![header_row(
+        headings,
+        wide.then_some("IDENTITY\tREGISTRATION"),
+    )];
     for server in key_servers {
         let status = &server["status"];
         let role = match (&server["running"], &status["role"]) {
@@ -75,44 +86,48 @@ fn key_server_table(key_servers: &[Value], wide: bool) -> String {
             (_, Value::Null) => "NoAnswer".to_owned(),
             // Show non-voters as learners, because they cannot become primary even if all voters
             // are down.
-            _ if without_vote(server) => "Learner".to_owned(),
-            (_, role) => text(role),
+            _ if is_non_voter(server) => "Learner".to_owned(),
+            (_, role) => display_value(role),
         };
-        let numbers =
-            |field: &'static str| items(&status["groups"]).filter_map(move |it| it[field].as_u64());
+        let numbers = |field: &'static str| {
+            array_items(&status["groups"]).filter_map(move |it| it[field].as_u64())
+        };
         let next = numbers("nextRekeyMs").min();
         let mut row = vec![
-            text(&server["name"]),
+            display_value(&server["name"]),
             role,
-            text(&server["priority"]),
-            text(&status["term"]),
-            text(&status["appliedIndex"]),
+            display_value(&server["priority"]),
+            display_value(&status["term"]),
+            display_value(&status["appliedIndex"]),
             numbers("members").sum::<u64>().to_string(),
             next.map_or_else(|| "-".to_owned(), |next| format!("{} s", next / 1000)),
         ];
         if wide {
-            row.extend([text(&server["identity"]), text(&server["registration"])]);
+            row.extend([
+                display_value(&server["identity"]),
+                display_value(&server["registration"]),
+            ]);
         }
         rows.push(row);
     }
-    aligned(rows)
+    align_columns(rows)
 }
 
 /// Builds a table's header row from tab-separated column names.
-fn heading(always: &str, wide: Option<&str>) -> Vec<String> {
+fn header_row(always: &str, wide: Option<&str>) -> Vec<String> {
     always.split('\t').chain(wide).map(str::to_owned).collect()
 }
 
 /// Returns whether a key server is a secondary without a Raft vote.
-fn without_vote(server: &Value) -> bool {
+fn is_non_voter(server: &Value) -> bool {
     let status = &server["status"];
     let is_learner = |peer: &Value| peer["name"] == server["name"] && peer["voter"] == false;
-    status["role"] == "Secondary" && items(&status["peers"]).any(is_learner)
+    status["role"] == "Secondary" && array_items(&status["peers"]).any(is_learner)
 }
 
 /// Returns the REGISTERED cell for a member and group, including the reason if the member is not
 /// registered.
-fn registered(member: &Value, group: &Value) -> String {
+fn registration_cell(member: &Value, group: &Value) -> String {
     let keys = group["trafficKeys"].as_array();
     match (&member["running"], &group["registered"]) {
         (Value::Bool(false), _) => "down".to_owned(),
@@ -129,34 +144,44 @@ fn registered(member: &Value, group: &Value) -> String {
 /// left unencrypted because no rule covers their source.
 fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
     let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
-    let mut rows = vec![heading(headings, wide.then_some("TRAFFIC KEYS"))];
+    let mut rows = vec![header_row(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
         let status = &member["status"];
         // Total the data path drops, the firewall's plaintext drops and the unmatched packets.
-        let guard = &status["guard"];
-        let drops = [&status["drops"], &guard["drops"], &guard["unmatched"]].map(sum);
+        let firewall = &status["guard"];
+        let drops =
+            [&status["drops"], &firewall["drops"], &firewall["unmatched"]].map(sum_counters);
         let memberships = status["groups"].as_array();
         for group in memberships.map_or(&[Value::Null][..], Vec::as_slice) {
             let named = groups.iter().find(|(id, _)| group["groupID"] == *id);
             let mut row = vec![
-                text(&member["name"]),
-                text(&member["address"]),
-                named.map_or_else(|| text(&group["groupID"]), |(_, name)| (*name).to_owned()),
-                registered(member, group),
-                text(&group["keyServer"]),
-                text(&group["senderID"]),
-                text(&status["packets"]["sent"]),
-                text(&status["packets"]["received"]),
+                display_value(&member["name"]),
+                display_value(&member["address"]),
+                named.map_or_else(
+                    || display_value(&group["groupID"]),
+                    |(_, name)| (*name).to_owned(),
+                ),
+                registration_cell(member, group),
+                display_value(&group["keyServer"]),
+                display_value(&group["senderID"]),
+                display_value(&status["packets"]["sent"]),
+                display_value(&status["packets"]["received"]),
             ];
             row.extend(drops.map(|count| count.to_string()));
             if wide {
-                let key = |it: &Value| format!("{}({})", text(&it["spi"]), text(&it["phase"]));
-                row.push(Vec::from_iter(items(&group["trafficKeys"]).map(key)).join(","));
+                let key = |it: &Value| {
+                    format!(
+                        "{}({})",
+                        display_value(&it["spi"]),
+                        display_value(&it["phase"])
+                    )
+                };
+                row.push(Vec::from_iter(array_items(&group["trafficKeys"]).map(key)).join(","));
             }
             rows.push(row);
         }
     }
-    aligned(rows)
+    align_columns(rows)
 }
 
 /// Prints the audit report of a capture.
@@ -172,9 +197,9 @@ pub(crate) fn capture(report: &AuditReport) -> Result<(), LabError> {
         ("not captured", report.capture_dropped),
     ];
     let rows = lines.map(|(name, count)| vec![name.to_owned(), count.to_string()]);
-    say_text!("{}", aligned(rows));
+    try_print!("{}", align_columns(rows));
     for flow in &report.clear_flows {
-        say!(
+        try_println!(
             "  unencrypted: protocol {} {} -> {} {:?}",
             flow.protocol,
             flow.source,
@@ -190,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wide_list_of_key_servers_says_who_where_and_with_which_priority() {
+    fn wide_output_shows_identity_address_and_priority() {
         let servers = [json!({
             "name": "ks-0",
             "running": true,
@@ -242,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_keys_or_put_out_is_not_said_to_be_registered() {
+    fn keyless_or_evicted_member_is_not_shown_as_registered() {
         let member = |group: Value| {
             let member = json!({
                 "name": "m-1",

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Net};
 
 /// Maximum number of prefixes that one wildcard mask or range may expand to.
-pub(super) const MOST_PREFIXES: usize = 16;
+pub(super) const MAX_PREFIXES: usize = 16;
 
 /// Returns `::/0` if `ipv6` is set, and `0.0.0.0/0` otherwise.
 pub(super) fn any(ipv6: bool) -> IpNet {
@@ -19,7 +19,7 @@ pub(super) fn any(ipv6: bool) -> IpNet {
 /// Converts an address and a wildcard mask (set bits are "don't care") to prefixes. A
 /// non-contiguous mask expands to several prefixes. Returns `None` if there would be more than
 /// [`MAX_PREFIXES`].
-pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
+pub(super) fn wildcard_prefixes(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
     let (address, mask) = (u32::from(address), u32::from(mask));
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
@@ -27,7 +27,7 @@ pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> 
     // Each wildcard bit above the trailing run of ones doubles the number of prefixes.
     for bit in (trailing..32).filter(|bit| mask & (1 << bit) != 0) {
         starts.extend(starts.clone().iter().map(|start| start | (1 << bit)));
-        if starts.len() > MOST_PREFIXES {
+        if starts.len() > MAX_PREFIXES {
             return None;
         }
     }
@@ -37,7 +37,7 @@ pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> 
 
 /// Returns the smallest prefix that covers every address matched by `address` and the wildcard
 /// `mask`.
-pub(super) fn around(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
+pub(super) fn covering_prefix(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
     let length = u8::try_from(u32::from(mask).leading_zeros()).unwrap_or(0);
     Ipv4Net::new(address, length).map_or_else(|_| any(false), |net| net.trunc().into())
 }
@@ -50,33 +50,36 @@ pub(super) fn subnet(address: Ipv4Addr, mask: Ipv4Addr) -> Option<IpNet> {
 
 /// Returns the prefixes that cover exactly `first..=last`. Returns `None` if the range is reversed
 /// or needs too many prefixes.
-pub(super) fn range(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
+pub(super) fn range_prefixes(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
     if first > last {
         return None;
     }
     let nets: Vec<IpNet> = Ipv4Subnets::new(first, last, 0)
-        .take(MOST_PREFIXES + 1)
+        .take(MAX_PREFIXES + 1)
         .map(IpNet::V4)
         .collect();
-    (nets.len() <= MOST_PREFIXES).then_some(nets)
+    (nets.len() <= MAX_PREFIXES).then_some(nets)
 }
 
 /// Parses an IPv6 prefix and clears its host bits.
-pub(super) fn ipv6_prefix(text: &str) -> Option<IpNet> {
+pub(super) fn parse_ipv6_prefix(text: &str) -> Option<IpNet> {
     let net: Ipv6Net = text.parse().ok()?;
     Some(IpNet::V6(net.trunc()))
 }
 
 /// Returns the prefixes that remain after removing `excluded` from `prefix`.
-pub(super) fn without(whole: IpNet, hole: IpNet) -> Vec<IpNet> {
-    if hole.contains(&whole) {
+pub(super) fn subtract(prefix: IpNet, excluded: IpNet) -> Vec<IpNet> {
+    if excluded.contains(&prefix) {
         return Vec::new();
     }
-    if !whole.contains(&hole) {
-        return vec![whole];
+    if !prefix.contains(&excluded) {
+        return vec![prefix];
     }
-    let halves = whole.subnets(whole.prefix_len() + 1).into_iter().flatten();
-    halves.flat_map(|half| without(half, hole)).collect()
+    let halves = prefix
+        .subnets(prefix.prefix_len() + 1)
+        .into_iter()
+        .flatten();
+    halves.flat_map(|half| subtract(half, excluded)).collect()
 }
 
 /// Returns whether `address` is a multicast address outside the link-local block 224.0.0.0/24.
@@ -112,19 +115,22 @@ mod tests {
             ("10.0.0.0", "0.0.2.255", &["10.0.0.0/24", "10.0.2.0/24"]),
             ("10.0.1.7", "0.255.0.0", &[]),
         ] {
-            let found = wildcard(ip(address), ip(mask)).unwrap_or_default();
+            let found = wildcard_prefixes(ip(address), ip(mask)).unwrap_or_default();
             assert_eq!(found, nets(expected), "{address} {mask}");
         }
     }
 
     #[test]
-    fn ranges_and_holes_are_exact() {
-        let found = range(ip("10.0.0.1"), ip("10.0.0.4")).expect("few prefixes");
+    fn ranges_and_subtraction_are_exact() {
+        let found = range_prefixes(ip("10.0.0.1"), ip("10.0.0.4")).expect("few prefixes");
         assert_eq!(found, nets(&["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/32"]));
-        assert_eq!(range(ip("10.0.0.2"), ip("10.0.0.1")), None);
-        let whole: IpNet = "10.0.0.0/30".parse().expect("a net");
-        let hole: IpNet = "10.0.0.2/32".parse().expect("a net");
-        assert_eq!(without(whole, hole), nets(&["10.0.0.0/31", "10.0.0.3/32"]));
-        assert_eq!(without(hole, whole), nets(&[]));
+        assert_eq!(range_prefixes(ip("10.0.0.2"), ip("10.0.0.1")), None);
+        let prefix: IpNet = "10.0.0.0/30".parse().expect("a net");
+        let excluded: IpNet = "10.0.0.2/32".parse().expect("a net");
+        assert_eq!(
+            subtract(prefix, excluded),
+            nets(&["10.0.0.0/31", "10.0.0.3/32"])
+        );
+        assert_eq!(subtract(excluded, prefix), nets(&[]));
     }
 }

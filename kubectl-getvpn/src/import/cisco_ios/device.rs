@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use super::entry::Entry;
+use super::entry::AclEntry;
 use super::service::Service;
 
 #[derive(Clone, Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Device {
     pub(super) ipsec_profiles: BTreeMap<String, IpsecProfile>,
     /// The `crypto identity` blocks, by name.
     pub(super) identities: BTreeMap<String, CryptoIdentity>,
-    pub(super) ike: Ike,
+    pub(super) ike: IkeSettings,
     /// Crypto map entries of type `gdoi` or `gkm`.
     pub(super) crypto_maps: Vec<CryptoMap>,
     /// The `crypto map NAME gdoi fail-close` blocks, by crypto map name.
@@ -47,9 +47,9 @@ pub(super) struct Device {
 #[derive(Clone, Debug, Default)]
 pub(super) struct AccessList {
     /// Successfully parsed entries, in order.
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<AclEntry>,
     /// Entries that failed to parse: line number, whether the entry is a `permit`, and the error.
-    pub(super) unread: Vec<(usize, bool, String)>,
+    pub(super) parse_errors: Vec<(usize, bool, String)>,
 }
 
 /// An object group of networks or of services.
@@ -58,7 +58,7 @@ pub(super) struct ObjectGroup<T> {
     pub(super) items: Vec<T>,
     pub(super) groups: Vec<String>,
     /// Line number and error of each line that failed to parse.
-    pub(super) unread: Vec<(usize, String)>,
+    pub(super) parse_errors: Vec<(usize, String)>,
 }
 
 #[derive(Clone, Debug)]
@@ -94,13 +94,13 @@ pub(super) struct CryptoIdentity {
 
 /// A device's IKE policies, pre-shared keys and identity.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ike {
+pub(super) struct IkeSettings {
     /// ISAKMP policies and IKEv2 proposals, highest priority first.
     pub(super) policies: Vec<IkePolicy>,
     /// Whether members authenticate with a pre-shared key, by `crypto ikev2 profile` name.
     pub(super) profiles: BTreeMap<String, bool>,
     /// Numbers of the lines that configure a pre-shared key.
-    pub(super) pre_shared_keys: Vec<usize>,
+    pub(super) pre_shared_key_lines: Vec<usize>,
     /// Peers that have a host-specific `crypto isakmp key`.
     pub(super) peers: Vec<Ipv4Addr>,
     /// The argument of `crypto isakmp identity`.
@@ -146,7 +146,7 @@ pub(super) struct Group {
     /// The command that enters this group's configuration mode.
     pub(super) command: String,
     /// A member's commands that name its key servers or restrict its protocol and algorithms.
-    pub(super) ties: Vec<String>,
+    pub(super) client_commands: Vec<String>,
     pub(super) identity: Option<GroupIdentity>,
     /// The `server local` block, present if this router is a key server.
     pub(super) server: Option<Server>,

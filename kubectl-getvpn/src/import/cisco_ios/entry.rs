@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use ipnet::IpNet;
 
 use super::address;
-use super::grammar::{is_one_of, unique};
+use super::grammar::{expand_keyword, is_one_of};
 use super::port::{self, TCP, UDP};
 
 /// A parsed ACL entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct AclEntry {
     /// Line number in the configuration.
     pub(super) line: usize,
     /// The entry's text, starting at `permit` or `deny`.
@@ -23,19 +23,19 @@ pub(super) struct Entry {
     pub(super) protocol: Option<u8>,
     /// Name of the service object group that provides the protocols and ports.
     pub(super) services: Option<String>,
-    pub(super) source: Place,
-    pub(super) destination: Place,
+    pub(super) source: AclEndpoint,
+    pub(super) destination: AclEndpoint,
     /// Match conditions that getvpn rules do not support, such as `established`.
     pub(super) conditions: Vec<String>,
     /// The error for a partly parsed `permit` entry. The unparsed fields match any packet.
-    pub(super) unread: Option<Problem>,
+    pub(super) parse_error: Option<ParseError>,
     /// The entry's explicit sequence number, if any.
     pub(super) sequence: Option<u32>,
 }
 
 /// The source or destination of an ACL entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct AclEndpoint {
     pub(super) nets: Vec<IpNet>,
     /// Name of the network object group that provides the prefixes.
     pub(super) object_group: Option<String>,
@@ -44,17 +44,17 @@ pub(super) struct Place {
 }
 
 /// The reason why a line could not be parsed.
-pub(super) type Problem = &'static str;
+pub(super) type ParseError = &'static str;
 
-pub(super) const ENDS_EARLY: Problem = "unexpected end of line";
-const NO_ADDRESS: Problem = "invalid address";
-const ODD_MASK: Problem = "the wildcard mask expands to too many separate prefixes";
-const NO_PORT: Problem = "invalid port";
-const NO_MASK: Problem = "missing wildcard mask, which only standard access lists may omit";
-const EMPTY_PORTS: Problem = "the port range is empty, so the entry never matches";
+pub(super) const UNEXPECTED_END: ParseError = "unexpected end of line";
+const INVALID_ADDRESS: ParseError = "invalid address";
+const MASK_TOO_COMPLEX: ParseError = "the wildcard mask expands to too many separate prefixes";
+const INVALID_PORT: ParseError = "invalid port";
+const MISSING_MASK: ParseError = "missing wildcard mask, which only standard access lists may omit";
+const EMPTY_PORTS: ParseError = "the port range is empty, so the entry never matches";
 
-impl Place {
-    fn of(nets: Vec<IpNet>) -> Self {
+impl AclEndpoint {
+    fn from_nets(nets: Vec<IpNet>) -> Self {
         Self {
             nets,
             ..Self::default()
@@ -63,7 +63,7 @@ impl Place {
 }
 
 /// A cursor over the unparsed words of a line.
-pub(super) struct Words<'a> {
+pub(super) struct WordCursor<'a> {
     words: &'a [String],
     /// Whether the line belongs to a standard ACL, where wildcard masks are optional.
     standard: bool,
@@ -71,7 +71,7 @@ pub(super) struct Words<'a> {
     widened: bool,
 }
 
-impl<'a> Words<'a> {
+impl<'a> WordCursor<'a> {
     /// Creates a cursor for an extended ACL entry or a service definition.
     pub(super) const fn new(words: &'a [String]) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl<'a> Words<'a> {
         Some(first)
     }
 
-    pub(super) fn take(&mut self, keyword: &str) -> bool {
+    pub(super) fn consume_keyword(&mut self, keyword: &str) -> bool {
         let found = self.peek().is_some_and(|word| is_one_of(word, &[keyword]));
         if found {
             self.next();
@@ -102,169 +102,173 @@ impl<'a> Words<'a> {
 
 /// Returns the initial entry that the parser fills in: a `deny` for all packets of the address
 /// family.
-fn begun(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> Entry {
-    let anywhere = Place::of(vec![address::any(ipv6)]);
-    Entry {
+fn initial_entry(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> AclEntry {
+    let anywhere = AclEndpoint::from_nets(vec![address::any(ipv6)]);
+    AclEntry {
         line,
         text: words.join(" "),
         ipv6,
         source: anywhere.clone(),
         destination: anywhere,
         sequence,
-        ..Entry::default()
+        ..AclEntry::default()
     }
 }
 
 /// Parses an extended ACL entry, starting at `permit` or `deny`.
-pub(super) fn extended(
+pub(super) fn parse_extended(
     line: usize,
     sequence: Option<u32>,
     words: &[String],
     ipv6: bool,
-) -> Result<Entry, Problem> {
-    let mut entry = begun(line, sequence, words, ipv6);
-    let mut words = Words::new(words);
-    entry.permit = action(&mut words)?;
-    match packets(&mut entry, &mut words, ipv6) {
+) -> Result<AclEntry, ParseError> {
+    let mut entry = initial_entry(line, sequence, words, ipv6);
+    let mut words = WordCursor::new(words);
+    entry.permit = parse_action(&mut words)?;
+    match parse_selector(&mut entry, &mut words, ipv6) {
         Ok(()) => {}
-        Err(problem) if entry.permit && problem != EMPTY_PORTS => entry.unread = Some(problem),
-        Err(problem) => return Err(problem),
+        Err(error) if entry.permit && error != EMPTY_PORTS => entry.parse_error = Some(error),
+        Err(error) => return Err(error),
     }
     Ok(entry)
 }
 
 /// Parses the protocol, addresses, ports and conditions of an extended entry. On error, `entry`
 /// keeps the fields parsed so far.
-fn packets(entry: &mut Entry, words: &mut Words<'_>, ipv6: bool) -> Result<(), Problem> {
-    let word = words.next().ok_or(ENDS_EARLY)?;
+fn parse_selector(
+    entry: &mut AclEntry,
+    words: &mut WordCursor<'_>,
+    ipv6: bool,
+) -> Result<(), ParseError> {
+    let word = words.next().ok_or(UNEXPECTED_END)?;
     if word.eq_ignore_ascii_case("object-group") {
-        entry.services = Some(words.next().ok_or(ENDS_EARLY)?.to_owned());
+        entry.services = Some(words.next().ok_or(UNEXPECTED_END)?.to_owned());
     } else {
-        entry.protocol = port::protocol(word, ipv6).ok_or("unknown protocol")?;
+        entry.protocol = port::parse_protocol(word, ipv6).ok_or("unknown protocol")?;
     }
     let with_ports = matches!(entry.protocol, Some(TCP | UDP));
-    entry.source = place(words, ipv6)?;
+    entry.source = parse_endpoint(words, ipv6)?;
     if with_ports {
-        entry.source.ports = ports(words)?;
+        entry.source.ports = parse_ports(words)?;
     }
-    entry.destination = place(words, ipv6)?;
+    entry.destination = parse_endpoint(words, ipv6)?;
     if with_ports {
-        entry.destination.ports = ports(words)?;
+        entry.destination.ports = parse_ports(words)?;
     }
-    entry.conditions = conditions(words);
+    entry.conditions = parse_conditions(words);
     if words.widened {
-        return Err(ODD_MASK);
+        return Err(MASK_TOO_COMPLEX);
     }
     Ok(())
 }
 
 /// Parses a standard ACL entry, starting at `permit` or `deny`. Standard entries match only the
 /// source.
-pub(super) fn standard(
+pub(super) fn parse_standard(
     line: usize,
     sequence: Option<u32>,
     words: &[String],
-) -> Result<Entry, Problem> {
-    let mut entry = begun(line, sequence, words, false);
-    let mut words = Words::new(words);
+) -> Result<AclEntry, ParseError> {
+    let mut entry = initial_entry(line, sequence, words, false);
+    let mut words = WordCursor::new(words);
     words.standard = true;
-    entry.permit = action(&mut words)?;
-    entry.source = place(&mut words, false)?;
+    entry.permit = parse_action(&mut words)?;
+    entry.source = parse_endpoint(&mut words, false)?;
     if words.widened && !entry.permit {
-        return Err(ODD_MASK);
+        return Err(MASK_TOO_COMPLEX);
     }
-    entry.conditions = conditions(&mut words);
-    entry.unread = words.widened.then_some(ODD_MASK);
+    entry.conditions = parse_conditions(&mut words);
+    entry.parse_error = words.widened.then_some(MASK_TOO_COMPLEX);
     Ok(entry)
 }
 
-fn action(words: &mut Words<'_>) -> Result<bool, Problem> {
-    if words.take("permit") {
+fn parse_action(words: &mut WordCursor<'_>) -> Result<bool, ParseError> {
+    if words.consume_keyword("permit") {
         Ok(true)
-    } else if words.take("deny") {
+    } else if words.consume_keyword("deny") {
         Ok(false)
     } else {
         Err("expected `permit` or `deny`")
     }
 }
 
-fn place(words: &mut Words<'_>, ipv6: bool) -> Result<Place, Problem> {
-    let word = words.next().ok_or(ENDS_EARLY)?;
-    let keyword = unique(word, ["any", "any4", "any6", "host", "object-group"]);
-    let keyword = keyword.or_else(|| unique(word, ["any"]));
+fn parse_endpoint(words: &mut WordCursor<'_>, ipv6: bool) -> Result<AclEndpoint, ParseError> {
+    let word = words.next().ok_or(UNEXPECTED_END)?;
+    let keyword = expand_keyword(word, ["any", "any4", "any6", "host", "object-group"]);
+    let keyword = keyword.or_else(|| expand_keyword(word, ["any"]));
     let nets = match keyword.unwrap_or(word) {
         "any" | "any4" | "any6" if ipv6 => vec![address::any(true)],
         "any" | "any4" => vec![address::any(false)],
         "host" => {
-            let address = words.next().ok_or(ENDS_EARLY)?;
-            let address: std::net::IpAddr = address.parse().map_err(|_| NO_ADDRESS)?;
+            let address = words.next().ok_or(UNEXPECTED_END)?;
+            let address: std::net::IpAddr = address.parse().map_err(|_| INVALID_ADDRESS)?;
             if address.is_ipv6() != ipv6 {
-                return Err(NO_ADDRESS);
+                return Err(INVALID_ADDRESS);
             }
             vec![address.into()]
         }
         "object-group" => {
-            let mut place = Place::of(Vec::new());
-            place.object_group = Some(words.next().ok_or(ENDS_EARLY)?.to_owned());
-            return Ok(place);
+            let mut endpoint = AclEndpoint::from_nets(Vec::new());
+            endpoint.object_group = Some(words.next().ok_or(UNEXPECTED_END)?.to_owned());
+            return Ok(endpoint);
         }
-        prefix if ipv6 => vec![address::ipv6_prefix(prefix).ok_or(NO_ADDRESS)?],
+        prefix if ipv6 => vec![address::parse_ipv6_prefix(prefix).ok_or(INVALID_ADDRESS)?],
         prefix if prefix.contains('/') => {
-            let net: ipnet::Ipv4Net = prefix.parse().map_err(|_| NO_ADDRESS)?;
+            let net: ipnet::Ipv4Net = prefix.parse().map_err(|_| INVALID_ADDRESS)?;
             vec![net.trunc().into()]
         }
         address => {
-            let address: Ipv4Addr = address.parse().map_err(|_| NO_ADDRESS)?;
+            let address: Ipv4Addr = address.parse().map_err(|_| INVALID_ADDRESS)?;
             match words.peek().and_then(|mask| mask.parse::<Ipv4Addr>().ok()) {
                 Some(mask) => {
                     words.next();
-                    address::wildcard(address, mask).unwrap_or_else(|| {
+                    address::wildcard_prefixes(address, mask).unwrap_or_else(|| {
                         words.widened = true;
-                        vec![address::around(address, mask)]
+                        vec![address::covering_prefix(address, mask)]
                     })
                 }
-                None if !words.standard => return Err(NO_MASK),
+                None if !words.standard => return Err(MISSING_MASK),
                 None => vec![IpNet::V4(address.into())],
             }
         }
     };
-    Ok(Place::of(nets))
+    Ok(AclEndpoint::from_nets(nets))
 }
 
 /// Parses an optional `eq`, `neq`, `gt`, `lt` or `range` operator into port ranges.
-pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
-    let number = |words: &mut Words<'_>| {
-        let word = words.next().ok_or(ENDS_EARLY)?;
-        port::port(word)
-            .or_else(|| port::short(word))
-            .ok_or(NO_PORT)
+pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>, ParseError> {
+    let number = |words: &mut WordCursor<'_>| {
+        let word = words.next().ok_or(UNEXPECTED_END)?;
+        port::parse_port(word)
+            .or_else(|| port::parse_abbreviated_port(word))
+            .ok_or(INVALID_PORT)
     };
-    let numbers = |words: &mut Words<'_>| {
+    let numbers = |words: &mut WordCursor<'_>| {
         let mut ports = vec![number(words)?];
         // Stop at the first word that is not a port, because the destination address may follow.
-        while let Some(more) = words.peek().and_then(port::port) {
+        while let Some(more) = words.peek().and_then(port::parse_port) {
             words.next();
             ports.push(more);
         }
-        Ok::<_, Problem>(ports)
+        Ok::<_, ParseError>(ports)
     };
-    let ranges = if words.take("eq") {
+    let ranges = if words.consume_keyword("eq") {
         numbers(words)?.iter().map(|port| (*port, *port)).collect()
-    } else if words.take("range") {
+    } else if words.consume_keyword("range") {
         let (first, last) = (number(words)?, number(words)?);
         vec![(first.min(last), first.max(last))]
-    } else if words.take("gt") {
+    } else if words.consume_keyword("gt") {
         let first = number(words)?.checked_add(1).ok_or(EMPTY_PORTS)?;
         vec![(first, u16::MAX)]
-    } else if words.take("lt") {
+    } else if words.consume_keyword("lt") {
         let last = number(words)?.checked_sub(1).ok_or(EMPTY_PORTS)?;
         vec![(0, last)]
-    } else if words.take("neq") {
-        let mut not = numbers(words)?;
-        not.sort_unstable();
+    } else if words.consume_keyword("neq") {
+        let mut excluded = numbers(words)?;
+        excluded.sort_unstable();
         let mut ranges = Vec::new();
         let mut first = Some(0);
-        for port in not {
+        for port in excluded {
             let last = port.checked_sub(1);
             if let (Some(first), Some(last)) = (first, last)
                 && first <= last
@@ -283,7 +287,7 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
 
 /// Returns the remaining words as match conditions, ignoring `log` and `log-input`, which do not
 /// affect matching.
-fn conditions(words: &mut Words<'_>) -> Vec<String> {
+fn parse_conditions(words: &mut WordCursor<'_>) -> Vec<String> {
     std::iter::from_fn(|| words.next())
         // Stop at the match counter that `show access-lists` appends in parentheses.
         .take_while(|word| !word.starts_with('('))
@@ -296,13 +300,13 @@ fn conditions(words: &mut Words<'_>) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Entry, Problem> {
+    fn parse(text: &str) -> Result<AclEntry, ParseError> {
         let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-        extended(1, None, &words, text.contains("ipv6"))
+        parse_extended(1, None, &words, text.contains("ipv6"))
     }
 
     #[test]
-    fn every_way_to_name_ports_becomes_ranges() {
+    fn parses_every_port_operator() {
         for (text, expected) in [
             ("permit tcp any any eq 22", &[(22, 22)][..]),
             (
@@ -315,15 +319,15 @@ mod tests {
             ("permit tcp any any neq 80", &[(0, 79), (81, 65_535)]),
             ("permit tcp any any", &[]),
         ] {
-            let entry = read(text).expect(text);
+            let entry = parse(text).expect(text);
             assert_eq!(entry.destination.ports, expected, "{text}");
         }
-        assert_eq!(read("permit tcp any any gt 65535"), Err(EMPTY_PORTS));
+        assert_eq!(parse("permit tcp any any gt 65535"), Err(EMPTY_PORTS));
     }
 
     #[test]
-    fn source_ports_addresses_and_conditions_are_told_apart() {
-        let entry = read("deny tcp 10.0.0.0 0.255.255.255 eq 22 host 10.1.1.1 established log")
+    fn separates_source_ports_addresses_and_conditions() {
+        let entry = parse("deny tcp 10.0.0.0 0.255.255.255 eq 22 host 10.1.1.1 established log")
             .expect("an entry");
         assert!(!entry.permit);
         assert_eq!(entry.source.ports, [(22, 22)]);
@@ -332,7 +336,7 @@ mod tests {
             ["10.1.1.1/32".parse().expect("a net")]
         );
         assert_eq!(entry.conditions, ["established"]);
-        let entry = read("permit ipv6 2001:db8::/32 any").expect("an entry");
+        let entry = parse("permit ipv6 2001:db8::/32 any").expect("an entry");
         assert_eq!(entry.destination.nets, [address::any(true)]);
     }
 }

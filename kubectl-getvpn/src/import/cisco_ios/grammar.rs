@@ -2,7 +2,7 @@
 
 mod commands;
 
-use commands::{Commands, GLOBAL, OF_INTERFACES, OTHERS};
+use commands::{CommandPatterns, GLOBAL, UNRELATED_INTERFACE_KEYWORDS, UNRELATED_KEYWORDS};
 
 /// The IOS configuration modes that are relevant to GET VPN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) enum Mode {
 
 /// A command that matched a mode's grammar.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct MatchedCommand {
     /// The command's words, with abbreviated keywords expanded.
     pub(super) words: Vec<String>,
     /// Whether all required arguments are present.
@@ -58,7 +58,7 @@ impl Mode {
     ];
 
     /// Returns the submode that the command `words` enters from this mode, if any.
-    pub(super) fn opened(self, words: &[String]) -> Option<Self> {
+    pub(super) fn submode(self, words: &[String]) -> Option<Self> {
         let word = |index: usize| words.get(index).map_or("", String::as_str);
         let mode = match (self, word(0), word(1), word(2)) {
             (Self::Global, "crypto", "gdoi" | "gkm", "group") => Self::Group,
@@ -86,9 +86,9 @@ impl Mode {
     }
 
     /// Matches `words` against this mode's commands, expanding abbreviated keywords.
-    pub(super) fn knows(self, words: &[String]) -> Option<Known> {
+    pub(super) fn match_command(self, words: &[String]) -> Option<MatchedCommand> {
         let first = words.first()?;
-        let known = |words: &[String]| known(self.commands(), words);
+        let known = |words: &[String]| match_patterns(self.commands(), words);
         match self {
             // A leading number is the ACL entry's sequence number.
             Self::AccessList if first.parse::<u32>().is_ok() => {
@@ -98,49 +98,61 @@ impl Mode {
                 Some(entry)
             }
             Self::AccessList if first.eq_ignore_ascii_case("sequence") => {
-                self.knows(words.get(1..)?)
+                self.match_command(words.get(1..)?)
             }
-            Self::ObjectGroup if first.starts_with(|c: char| c.is_ascii_digit()) => Some(Known {
-                words: words.to_vec(),
-                complete: words.len() > 1 || !first.contains('.'),
-            }),
+            Self::ObjectGroup if first.starts_with(|c: char| c.is_ascii_digit()) => {
+                Some(MatchedCommand {
+                    words: words.to_vec(),
+                    complete: words.len() > 1 || !first.contains('.'),
+                })
+            }
             _ => known(words),
         }
     }
 }
 
 /// Matches `words` against a list of command patterns, expanding abbreviated keywords.
-fn known(commands: Commands, words: &[String]) -> Option<Known> {
+fn match_patterns(commands: CommandPatterns, words: &[String]) -> Option<MatchedCommand> {
     let first = words.first()?.chars().next()?.to_ascii_lowercase();
-    let mut left: Vec<Vec<&str>> = commands
+    let mut candidates: Vec<Vec<&str>> = commands
         .iter()
         .filter(|command| command.starts_with(first))
         .map(|command| command.split(' ').collect())
         .collect();
-    let mut full = Vec::with_capacity(words.len());
+    let mut expanded = Vec::with_capacity(words.len());
     for (index, word) in words.iter().enumerate() {
-        let here = |command: &Vec<&'static str>| command.get(index).copied();
+        let pattern_word = |command: &Vec<&'static str>| command.get(index).copied();
         let lower = word.to_ascii_lowercase();
-        let is_free = |command: &Vec<&'static str>| matches!(here(command), None | Some("*"));
-        let exact = left.iter().filter_map(here).any(|it| it == lower);
-        if !exact && left.iter().any(is_free) {
-            left.retain(is_free);
-            full.push(word.clone());
+        let is_wildcard =
+            |command: &Vec<&'static str>| matches!(pattern_word(command), None | Some("*"));
+        let exact = candidates
+            .iter()
+            .filter_map(pattern_word)
+            .any(|it| it == lower);
+        if !exact && candidates.iter().any(is_wildcard) {
+            candidates.retain(is_wildcard);
+            expanded.push(word.clone());
             continue;
         }
         let keyword = if exact {
             lower.as_str()
         } else {
-            unique(&lower, left.iter().filter_map(here).filter(|it| *it != "."))?
+            expand_keyword(
+                &lower,
+                candidates
+                    .iter()
+                    .filter_map(pattern_word)
+                    .filter(|it| *it != "."),
+            )?
         };
-        left.retain(|command| here(command) == Some(keyword));
-        full.push(keyword.to_owned());
+        candidates.retain(|command| pattern_word(command) == Some(keyword));
+        expanded.push(keyword.to_owned());
     }
-    let complete = left
+    let complete = candidates
         .iter()
         .any(|command| matches!(command.get(words.len()), None | Some(&".")));
-    Some(Known {
-        words: full,
+    Some(MatchedCommand {
+        words: expanded,
         complete,
     })
 }
@@ -151,7 +163,7 @@ pub(super) fn is_one_of(word: &str, keywords: &[&str]) -> bool {
 }
 
 /// Returns the keyword that `word` equals or unambiguously abbreviates.
-pub(super) fn unique<'a>(
+pub(super) fn expand_keyword<'a>(
     word: &str,
     keywords: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
@@ -175,31 +187,31 @@ pub(super) fn unique<'a>(
 }
 
 /// Returns whether `word` starts a global command that is unrelated to GET VPN.
-pub(super) fn is_other(word: &str, on_interface: bool) -> bool {
+pub(super) fn is_unrelated_command(word: &str, on_interface: bool) -> bool {
     let word = word.to_ascii_lowercase();
     let among = |words: &str| words.split(' ').any(|it| it == word);
-    among(OTHERS) && !(on_interface && among(OF_INTERFACES))
+    among(UNRELATED_KEYWORDS) && !(on_interface && among(UNRELATED_INTERFACE_KEYWORDS))
 }
 
 /// Returns whether `word` is the first keyword of a known global command. Unless `exact` is set, an
 /// unambiguous abbreviation also counts.
-pub(super) fn is_ours(word: &str, exact: bool) -> bool {
-    let ours = GLOBAL
+pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
+    let getvpn_keywords = GLOBAL
         .iter()
         .filter_map(|command| command.split(' ').next());
-    unique(word, ours.chain(OTHERS.split(' ')))
+    expand_keyword(word, getvpn_keywords.chain(UNRELATED_KEYWORDS.split(' ')))
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }
 
 /// Returns whether a GET VPN command lacks required arguments in every mode that recognises it.
-pub(super) fn wants_more(words: &[String]) -> bool {
+pub(super) fn is_incomplete(words: &[String]) -> bool {
     // Skip the keyring mode, because it accepts any word as a peer name.
-    let known: Vec<Known> = Mode::ALL
+    let matched: Vec<MatchedCommand> = Mode::ALL
         .iter()
         .filter(|mode| **mode != Mode::Ikev2Keyring)
-        .filter_map(|mode| mode.knows(words))
+        .filter_map(|mode| mode.match_command(words))
         .collect();
-    !known.is_empty() && known.iter().all(|known| !known.complete)
+    !matched.is_empty() && matched.iter().all(|matched| !matched.complete)
 }
 
 /// Returns whether `words` is the start of a command in any mode.
@@ -207,10 +219,10 @@ pub(super) fn begins_command(words: &[String]) -> bool {
     let Some(first) = words.first() else {
         return false;
     };
-    is_other(first, false)
+    is_unrelated_command(first, false)
         || is_one_of(first, &["no", "default", "exit", "end", "do", "quit"])
         || Mode::ALL
             .iter()
             .filter(|mode| **mode != Mode::ObjectGroup)
-            .any(|mode| mode.knows(words).is_some())
+            .any(|mode| mode.match_command(words).is_some())
 }

@@ -14,7 +14,7 @@ pub(super) enum Prompt {
 }
 
 /// Strips leading prompts from a line. Returns the kind of the last prompt and the remaining text.
-pub(super) fn without_prompt(line: &str) -> (Prompt, &str) {
+pub(super) fn strip_prompt(line: &str) -> (Prompt, &str) {
     let mut found = Prompt::None;
     let mut rest = line;
     // There may be several prefixes: email quoting adds `>`, and an empty command leaves its prompt
@@ -47,7 +47,7 @@ pub(super) fn without_prompt(line: &str) -> (Prompt, &str) {
 }
 
 /// Returns whether a line is an IOS error that rejects the preceding command.
-pub(super) fn refuses(content: &str) -> bool {
+pub(super) fn is_command_error(content: &str) -> bool {
     [
         "% Invalid input",
         "% Incomplete command",
@@ -76,7 +76,7 @@ pub(super) fn is_message(content: &str) -> bool {
 }
 
 /// Converts a line of `show access-lists` output to the equivalent configuration command.
-fn listed(content: &str) -> Option<String> {
+fn convert_show_access_lists(content: &str) -> Option<String> {
     if let Some((entry, mask)) = content.split_once(", wildcard bits ") {
         return Some(format!("{entry} {mask}"));
     }
@@ -90,11 +90,11 @@ fn listed(content: &str) -> Option<String> {
 }
 
 /// Splits a command into words, dropping any trailing `!` comment.
-pub(super) fn words(content: &str) -> Vec<String> {
-    let listed = listed(content);
-    let content = listed.as_deref().unwrap_or(content);
+pub(super) fn split_words(content: &str) -> Vec<String> {
+    let converted = convert_show_access_lists(content);
+    let content = converted.as_deref().unwrap_or(content);
     let words = content.split_whitespace().map(str::to_owned);
-    let free = [
+    let free_text_keywords = [
         "description",
         "remark",
         "banner",
@@ -102,8 +102,11 @@ pub(super) fn words(content: &str) -> Vec<String> {
         "snmp-server",
         "enable",
     ];
-    let is_free = words.clone().take(3).any(|word| is_one_of(&word, &free));
-    if is_free {
+    let has_free_text = words
+        .clone()
+        .take(3)
+        .any(|word| is_one_of(&word, &free_text_keywords));
+    if has_free_text {
         words.collect()
     } else {
         words.take_while(|word| !word.starts_with('!')).collect()
@@ -128,7 +131,7 @@ pub(super) fn banner_end(content: &str) -> Option<char> {
 
 /// Returns whether a line is the continuation of a wrapped ACL entry.
 pub(super) fn continues_entry(words: &[String]) -> bool {
-    const INNER: [&str; 14] = [
+    const MID_ENTRY_KEYWORDS: [&str; 14] = [
         "any",
         "any4",
         "any6",
@@ -144,25 +147,25 @@ pub(super) fn continues_entry(words: &[String]) -> bool {
         "dscp",
         "precedence",
     ];
-    let follower = |index: usize| words.get(index).map_or("", String::as_str);
-    let first = follower(0);
-    let entry = is_one_of(follower(1), &["permit", "deny", "remark", "evaluate"]);
+    let word_at = |index: usize| words.get(index).map_or("", String::as_str);
+    let first = word_at(0);
+    let entry = is_one_of(word_at(1), &["permit", "deny", "remark", "evaluate"]);
     let kinds = ["network", "service", "ip", "v6-network", "v6-service"];
-    is_one_of(first, &INNER)
+    is_one_of(first, &MID_ENTRY_KEYWORDS)
         || (first.starts_with(|c: char| c.is_ascii_digit() || c == '.' || c == ':') && !entry)
         || (first.contains("::") && !entry)
-        || (first.eq_ignore_ascii_case("object-group") && !is_one_of(follower(1), &kinds))
+        || (first.eq_ignore_ascii_case("object-group") && !is_one_of(word_at(1), &kinds))
 }
 
 /// Appends the continuation of a wrapped line, rejoining an address that the terminal split in the
 /// middle.
 pub(super) fn join(words: &mut Vec<String>, rest: Vec<String>) {
     let mut rest = rest.into_iter().peekable();
-    let cut = words.last().is_some_and(|last| {
+    let split_address = words.last().is_some_and(|last| {
         let broken = last.contains('.') && last.parse::<std::net::Ipv4Addr>().is_err();
         broken || rest.peek().is_some_and(|next| next.starts_with('.'))
     });
-    if cut && let (Some(last), Some(next)) = (words.last_mut(), rest.next()) {
+    if split_address && let (Some(last), Some(next)) = (words.last_mut(), rest.next()) {
         last.push_str(&next);
     }
     words.extend(rest);
@@ -173,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prompts_are_told_from_commands() {
+    fn strips_prompts_from_commands() {
         for (line, prompt, rest) in [
             (
                 "R1(config-if)#crypto map M",
@@ -188,7 +191,7 @@ mod tests {
             (" description link #4", Prompt::None, "description link #4"),
             ("banner motd #hello#", Prompt::None, "banner motd #hello#"),
         ] {
-            let (found, left) = without_prompt(line);
+            let (found, left) = strip_prompt(line);
             assert_eq!((found, left.trim()), (prompt, rest), "{line}");
         }
     }

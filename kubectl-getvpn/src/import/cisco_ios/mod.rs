@@ -28,13 +28,13 @@ mod service;
 mod statement;
 mod text;
 
-pub use convert::routers::{Addresses, Commands, Router};
-pub use note::{Note, Weight};
+pub use convert::routers::{MigrationAddresses, Router, RouterScript};
+pub use note::{Note, Severity};
 
 use crds::policy::GroupPolicy;
 use operator_core::{namespace, policy};
 
-use super::yaml::{Node, plain};
+use super::yaml::{Node, to_printable_ascii};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
@@ -55,7 +55,7 @@ pub struct Import {
 impl Import {
     /// Renders the resources as YAML documents, preceded by the notes as comments. Returns an empty
     /// string if there are no resources.
-    pub fn yaml(&self) -> String {
+    pub fn to_yaml(&self) -> String {
         if self.objects.is_empty() {
             return String::new();
         }
@@ -65,25 +65,25 @@ impl Import {
                 "# Import notes, one for each difference from the original configuration:\n",
             );
             for note in &self.notes {
-                text.push_str(&format!("#   {}\n", plain(&note.to_string())));
+                text.push_str(&format!("#   {}\n", to_printable_ascii(&note.to_string())));
             }
         }
         for object in &self.objects {
             text.push_str("---\n");
-            text.push_str(&object.document());
+            text.push_str(&object.to_document());
         }
         text
     }
 
     /// Returns the key server policy of each group that passes validation.
     pub fn policies(&self) -> Vec<GroupPolicy> {
-        let Ok(all) = crds::load("result", &self.yaml()) else {
+        let Ok(all) = crds::load("result", &self.to_yaml()) else {
             return Vec::new();
         };
-        let judgement = namespace::validate(&all.groups, &all.security_associations, &all.members);
-        let groups = judgement.groups.iter();
+        let validation = namespace::validate(&all.groups, &all.security_associations, &all.members);
+        let groups = validation.groups.iter();
         groups
-            .filter_map(|judged| policy::build(judged.outcome.as_ref().ok()?).ok())
+            .filter_map(|result| policy::build(result.outcome.as_ref().ok()?).ok())
             .collect()
     }
 
@@ -98,13 +98,13 @@ impl Import {
 /// configuration becomes a GroupMember.
 pub fn convert(sources: &[Source<'_>]) -> Import {
     let mut notes = note::Notes::default();
-    let devices = read::devices(sources, false, &mut notes);
-    let objects = convert::objects(&devices, &mut notes);
+    let devices = read::parse_devices(sources, false, &mut notes);
+    let objects = convert::build_objects(&devices, &mut notes);
     let mut import = Import {
         objects,
         notes: notes.finish(),
     };
-    import.notes.extend(convert::judged(&import));
+    import.notes.extend(convert::validate_output(&import));
     import
 }
 
@@ -116,23 +116,23 @@ pub fn convert(sources: &[Source<'_>]) -> Import {
 /// the old key servers protect.
 pub fn convert_for_routers(
     sources: &[Source<'_>],
-    addresses: &Addresses,
+    addresses: &MigrationAddresses,
 ) -> Result<(Import, Vec<Router>), Vec<Note>> {
     let mut notes = note::Notes::default();
-    let devices = read::devices(sources, true, &mut notes);
-    let (objects, routers) = convert::routers::objects(&devices, addresses, &mut notes);
-    if !notes.obstacles.is_empty() {
-        return Err(notes.obstacles);
+    let devices = read::parse_devices(sources, true, &mut notes);
+    let (objects, routers) = convert::routers::build_migration(&devices, addresses, &mut notes);
+    if !notes.blockers.is_empty() {
+        return Err(notes.blockers);
     }
     let mut import = Import {
         objects,
         notes: notes.finish(),
     };
-    let (refusals, warnings): (Vec<Note>, Vec<Note>) = convert::judged(&import)
+    let (rejections, warnings): (Vec<Note>, Vec<Note>) = convert::validate_output(&import)
         .into_iter()
-        .partition(|note| note.weight == Weight::Lost);
-    if !refusals.is_empty() {
-        return Err(refusals);
+        .partition(|note| note.severity == Severity::Lost);
+    if !rejections.is_empty() {
+        return Err(rejections);
     }
     import.notes.extend(warnings);
     Ok((import, routers))

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The severity of an import note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Weight {
+pub enum Severity {
     /// The behaviour is unchanged, but a setting has a different name or location.
     Hint,
     /// The setting was imported with different behaviour.
@@ -13,7 +13,7 @@ pub enum Weight {
     Lost,
 }
 
-impl fmt::Display for Weight {
+impl fmt::Display for Severity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Hint => "hint",
@@ -31,7 +31,7 @@ pub struct Note {
     pub source: String,
     /// Line number, or 0 if the note applies to the whole file.
     pub line: usize,
-    pub weight: Weight,
+    pub severity: Severity,
     /// Description of the difference, its reason and the remedy.
     pub message: String,
 }
@@ -42,38 +42,38 @@ impl fmt::Display for Note {
         if self.line > 0 {
             write!(f, ":{}", self.line)?;
         }
-        write!(f, ": {}: {}", self.weight, self.message)
+        write!(f, ": {}: {}", self.severity, self.message)
     }
 }
 
 /// Maximum number of notes kept per import.
-const MOST: usize = 5_000;
+const MAX_NOTES: usize = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     sources: Vec<String>,
     all: Vec<(usize, Note)>,
     /// Summary notes, listed after all other notes.
-    last: Vec<Note>,
+    summaries: Vec<Note>,
     /// Fatal problems that prevent the import.
-    pub(super) obstacles: Vec<Note>,
+    pub(super) blockers: Vec<Note>,
     /// Number of notes discarded after `MAX_NOTES` was reached.
     dropped: usize,
 }
 
 impl Notes {
     /// Registers an input file and returns its index.
-    pub(super) fn open(&mut self, source: &str) -> usize {
-        self.sources.push(one_line(source));
+    pub(super) fn add_source(&mut self, source: &str) -> usize {
+        self.sources.push(to_single_line(source));
         self.sources.len() - 1
     }
 
-    fn note(&self, source: usize, line: usize, weight: Weight, message: &str) -> Note {
+    fn build_note(&self, source: usize, line: usize, severity: Severity, message: &str) -> Note {
         Note {
-            source: self.name(source).to_owned(),
+            source: self.source_name(source).to_owned(),
             line,
-            weight,
-            message: one_line(message),
+            severity,
+            message: to_single_line(message),
         }
     }
 
@@ -82,35 +82,35 @@ impl Notes {
         &mut self,
         source: usize,
         line: usize,
-        weight: Weight,
+        severity: Severity,
         message: impl AsRef<str>,
     ) {
-        if self.all.len() >= MOST {
+        if self.all.len() >= MAX_NOTES {
             self.dropped = self.dropped.saturating_add(1);
             return;
         }
-        let note = self.note(source, line, weight, message.as_ref());
-        let known = self.all.iter().any(|(_, other)| *other == note);
-        if !known {
+        let note = self.build_note(source, line, severity, message.as_ref());
+        let duplicate = self.all.iter().any(|(_, other)| *other == note);
+        if !duplicate {
             self.all.push((source, note));
         }
     }
 
     /// Adds a summary of omitted configuration, which is listed after the per-line notes.
-    pub(super) fn sum_up(&mut self, source: usize, message: impl AsRef<str>) {
-        let note = self.note(source, 0, Weight::Lost, message.as_ref());
-        self.last.push(note);
+    pub(super) fn add_summary(&mut self, source: usize, message: impl AsRef<str>) {
+        let note = self.build_note(source, 0, Severity::Lost, message.as_ref());
+        self.summaries.push(note);
     }
 
     /// Returns the name of the input file with index `source`.
-    pub(super) fn name(&self, source: usize) -> &str {
+    pub(super) fn source_name(&self, source: usize) -> &str {
         self.sources.get(source).map_or("", String::as_str)
     }
 
     /// Records a fatal problem that prevents the import.
-    pub(super) fn refuse(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
-        let note = self.note(source, line, Weight::Lost, message.as_ref());
-        self.obstacles.push(note);
+    pub(super) fn add_blocker(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
+        let note = self.build_note(source, line, Severity::Lost, message.as_ref());
+        self.blockers.push(note);
     }
 
     /// Returns all notes sorted by input file and line, followed by the summaries.
@@ -120,16 +120,16 @@ impl Notes {
                 "{} more notes are not shown; import fewer configurations at a time",
                 self.dropped
             );
-            self.sum_up(0, message);
+            self.add_summary(0, message);
         }
         self.all.sort_by_key(|(source, note)| (*source, note.line));
         let all = self.all.into_iter().map(|(_, note)| note);
-        all.chain(self.last).collect()
+        all.chain(self.summaries).collect()
     }
 }
 
 /// Replaces control characters with spaces, so that a note is always a single line.
-fn one_line(text: &str) -> String {
+fn to_single_line(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()

@@ -1,6 +1,6 @@
 //! Names of protocols and ports in access lists, as IOS prints them.
 
-use super::grammar::unique;
+use super::grammar::expand_keyword;
 
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
@@ -89,13 +89,13 @@ const PORTS: &[(&str, u16)] = &[
 
 /// Parses a protocol name or number. Returns `Some(None)` for any protocol, and `None` if `word` is
 /// invalid.
-pub(super) fn protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
+pub(super) fn parse_protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
     // Some IOS releases print `ip` (any protocol) as 0.
     if let Ok(number) = word.parse::<u8>() {
         return Some((number > 0).then_some(number));
     }
     let any = ["ip", "ipv4", "ipv6"];
-    let name = unique(word, PROTOCOLS.iter().map(|(name, _)| *name).chain(any))?;
+    let name = expand_keyword(word, PROTOCOLS.iter().map(|(name, _)| *name).chain(any))?;
     if any.contains(&name) {
         return Some(None);
     }
@@ -104,7 +104,7 @@ pub(super) fn protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
 }
 
 /// Returns the ACL keyword for a protocol, or its number if there is no keyword.
-pub(super) fn protocol_word(number: Option<u8>, ipv6: bool) -> String {
+pub(super) fn protocol_keyword(number: Option<u8>, ipv6: bool) -> String {
     let Some(number) = number else {
         return if ipv6 { "ipv6" } else { "ip" }.to_owned();
     };
@@ -116,7 +116,7 @@ pub(super) fn protocol_word(number: Option<u8>, ipv6: bool) -> String {
 }
 
 /// Parses a port number or an unabbreviated port name.
-pub(super) fn port(word: &str) -> Option<u16> {
+pub(super) fn parse_port(word: &str) -> Option<u16> {
     word.parse().ok().or_else(|| {
         PORTS
             .iter()
@@ -126,6 +126,6 @@ pub(super) fn port(word: &str) -> Option<u16> {
 }
 
 /// Parses an abbreviated port name.
-pub(super) fn short(word: &str) -> Option<u16> {
-    port(unique(word, PORTS.iter().map(|(name, _)| *name))?)
+pub(super) fn parse_abbreviated_port(word: &str) -> Option<u16> {
+    parse_port(expand_keyword(word, PORTS.iter().map(|(name, _)| *name))?)
 }

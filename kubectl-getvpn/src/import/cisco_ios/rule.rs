@@ -7,25 +7,25 @@ use operator_core::expand::{covers_ports, networks_overlap, ports_overlap};
 
 use super::address;
 use super::device::{AccessList, Device, ObjectGroup};
-use super::entry::{Entry, Place};
-use super::note::{Notes, Weight};
+use super::entry::{AclEndpoint, AclEntry};
+use super::note::{Notes, Severity};
 use super::service::Service;
 
 /// Maximum number of rules that one ACL may expand to.
-pub(super) const MOST_RULES: usize = 10_000;
+pub(super) const MAX_RULES: usize = 10_000;
 /// Maximum number of port ranges in one getvpn rule.
-const MOST_RANGES: usize = 16;
+const MAX_PORT_RANGES: usize = 16;
 /// Note text for a `deny` entry that cannot be converted.
-const LEFT_OUT: &str = "the entry is omitted so that no additional traffic is unencrypted";
+const DENY_OMITTED_NOTE: &str = "the entry is omitted so that no additional traffic is unencrypted";
 /// Maximum nesting depth of object groups.
-const DEEPEST_GROUP: usize = 8;
+const MAX_OBJECT_GROUP_DEPTH: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rule {
     /// Line number in the configuration.
     pub(super) line: usize,
     /// Line numbers of the other ACL entries that were merged into this rule.
-    pub(super) joined: Vec<usize>,
+    pub(super) merged_lines: Vec<usize>,
     /// Text of the original ACL entry.
     pub(super) text: String,
     /// Sequence number of the ACL entry, if any.
@@ -47,7 +47,7 @@ pub(super) struct Rule {
 
 impl Rule {
     /// Returns whether the reverse direction needs a separate rule.
-    pub(super) fn has_way_back(&self) -> bool {
+    pub(super) fn needs_mirror(&self) -> bool {
         let symmetric =
             self.source == self.destination && self.source_ports == self.destination_ports;
         !symmetric && !self.destination.network().is_multicast()
@@ -75,7 +75,7 @@ impl Rule {
     }
 
     /// Returns whether this rule matches exactly the same packets as `other`.
-    pub(super) fn fits_same(&self, other: &Self) -> bool {
+    pub(super) fn matches_same_packets(&self, other: &Self) -> bool {
         self.covers(other) && other.covers(self)
     }
 
@@ -104,7 +104,7 @@ impl Rule {
 
 /// The purpose of an ACL, which determines what `permit` means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum AclRole {
     /// A key server's ACL: `permit` encrypts traffic and `deny` leaves it unencrypted.
     Group,
     /// A member's local or fail-close ACL: `permit` blocks traffic and `deny` leaves it
@@ -117,29 +117,29 @@ pub(super) enum Role {
 pub(super) fn expand(
     device: &Device,
     list: &AccessList,
-    role: Role,
+    role: AclRole,
     notes: &mut Notes,
 ) -> Vec<Rule> {
-    for (line, permit, problem) in &list.unread {
+    for (line, permit, problem) in &list.parse_errors {
         let effect = if *permit {
             ""
         } else {
             "; traffic that this entry exempted is encrypted after the import"
         };
         let message = format!("{problem}{effect}");
-        notes.add(device.source, *line, Weight::Lost, message);
+        notes.add(device.source, *line, Severity::Lost, message);
     }
     let mut rules = Vec::new();
     for (index, entry) in list.entries.iter().enumerate() {
         expand_entry(device, entry, role, notes, &mut rules);
-        if rules.len() > MOST_RULES {
-            let left = list.entries.len().saturating_sub(index);
+        if rules.len() > MAX_RULES {
+            let remaining = list.entries.len().saturating_sub(index);
             let message = format!(
-                "the access list expands to more than {MOST_RULES} rules; its last {left} entries, from line {} on, are omitted: summarise prefixes",
+                "the access list expands to more than {MAX_RULES} rules; its last {remaining} entries, from line {} on, are omitted: summarise prefixes",
                 entry.line
             );
-            notes.sum_up(device.source, message);
-            rules.truncate(MOST_RULES);
+            notes.add_summary(device.source, message);
+            rules.truncate(MAX_RULES);
             break;
         }
     }
@@ -148,56 +148,56 @@ pub(super) fn expand(
 
 fn expand_entry(
     device: &Device,
-    entry: &Entry,
-    role: Role,
+    entry: &AclEntry,
+    role: AclRole,
     notes: &mut Notes,
     rules: &mut Vec<Rule>,
 ) {
     let text = &entry.text;
-    let (weight, effect) = match (entry.permit, role) {
-        (true, Role::Group) => (
-            Weight::Changed,
+    let (severity, effect) = match (entry.permit, role) {
+        (true, AclRole::Group) => (
+            Severity::Changed,
             "all packets that match the rest of the entry are encrypted",
         ),
-        (true, Role::Member) => (
-            Weight::Changed,
+        (true, AclRole::Member) => (
+            Severity::Changed,
             "all packets that match the rest of the entry are blocked",
         ),
-        (false, _) => (Weight::Lost, LEFT_OUT),
+        (false, _) => (Severity::Lost, DENY_OMITTED_NOTE),
     };
     let mut widened = false;
     // Adds a note about an unsupported part of the entry, and returns whether to keep the entry
     // without that part.
-    let mut stays = |problem: &str| {
+    let mut note_and_keep = |problem: &str| {
         let message = format!("`{text}`: {problem}; {effect}");
-        notes.add(device.source, entry.line, weight, message);
+        notes.add(device.source, entry.line, severity, message);
         widened = true;
         entry.permit
     };
     if !entry.conditions.is_empty() {
-        let lack = match (entry.permit, role) {
-            (true, Role::Group) => "rules do not support the condition",
+        let description = match (entry.permit, role) {
+            (true, AclRole::Group) => "rules do not support the condition",
             _ => "unsupported condition",
         };
-        if !stays(&format!("{lack} `{}`", entry.conditions.join(" "))) {
+        if !note_and_keep(&format!("{description} `{}`", entry.conditions.join(" "))) {
             return;
         }
     }
-    if let Some(problem) = entry.unread {
-        stays(problem);
+    if let Some(problem) = entry.parse_error {
+        note_and_keep(problem);
     }
     let anywhere = address::any(entry.ipv6);
-    let mut nets = |place: &Place| match nets_of(device, place) {
+    let mut nets = |endpoint: &AclEndpoint| match resolve_networks(device, endpoint) {
         Ok(nets) => Some(nets),
-        Err(problem) => stays(&problem).then(|| vec![anywhere]),
+        Err(problem) => note_and_keep(&problem).then(|| vec![anywhere]),
     };
     let (Some(sources), Some(destinations)) = (nets(&entry.source), nets(&entry.destination))
     else {
         return;
     };
-    let services = match services_of(device, entry) {
+    let services = match resolve_services(device, entry) {
         Ok(services) => services,
-        Err(problem) if stays(&problem) => vec![Service::default()],
+        Err(problem) if note_and_keep(&problem) => vec![Service::default()],
         Err(_) => return,
     };
     let pairs = sources
@@ -205,11 +205,11 @@ fn expand_entry(
         .flat_map(|&from| destinations.iter().map(move |&to| (from, to)));
     for (source, destination) in pairs {
         for service in &services {
-            for source_ports in chunks(&service.source_ports) {
-                for destination_ports in chunks(&service.destination_ports) {
+            for source_ports in chunk_port_ranges(&service.source_ports) {
+                for destination_ports in chunk_port_ranges(&service.destination_ports) {
                     rules.push(Rule {
                         line: entry.line,
-                        joined: Vec::new(),
+                        merged_lines: Vec::new(),
                         text: text.clone(),
                         sequence: entry.sequence,
                         permit: entry.permit,
@@ -220,7 +220,7 @@ fn expand_entry(
                         source_ports: source_ports.to_vec(),
                         destination_ports: destination_ports.to_vec(),
                     });
-                    if rules.len() > MOST_RULES {
+                    if rules.len() > MAX_RULES {
                         return;
                     }
                 }
@@ -230,7 +230,7 @@ fn expand_entry(
 }
 
 /// Returns the protocols and ports of an entry, resolving its service object group if it has one.
-fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
+fn resolve_services(device: &Device, entry: &AclEntry) -> Result<Vec<Service>, String> {
     let Some(name) = &entry.services else {
         return Ok(vec![Service {
             protocol: entry.protocol,
@@ -238,24 +238,24 @@ fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
             destination_ports: entry.destination.ports.clone(),
         }]);
     };
-    held(&device.service_groups, "services", name, Vec::push)
+    flatten_object_group(&device.service_groups, "services", name, Vec::push)
 }
 
 /// Splits port ranges into chunks that each fit in one rule. An empty list (any port) yields one
 /// empty chunk.
-fn chunks(ranges: &[(u16, u16)]) -> Vec<&[(u16, u16)]> {
+fn chunk_port_ranges(ranges: &[(u16, u16)]) -> Vec<&[(u16, u16)]> {
     if ranges.is_empty() {
         vec![ranges]
     } else {
-        ranges.chunks(MOST_RANGES).collect()
+        ranges.chunks(MAX_PORT_RANGES).collect()
     }
 }
 
-fn nets_of(device: &Device, place: &Place) -> Result<Vec<IpNet>, String> {
-    let Some(name) = &place.object_group else {
-        return Ok(place.nets.clone());
+fn resolve_networks(device: &Device, endpoint: &AclEndpoint) -> Result<Vec<IpNet>, String> {
+    let Some(name) = &endpoint.object_group else {
+        return Ok(endpoint.nets.clone());
     };
-    held(&device.object_groups, "networks", name, |nets, net| {
+    flatten_object_group(&device.object_groups, "networks", name, |nets, net| {
         if !nets.contains(&net) {
             nets.push(net);
         }
@@ -264,22 +264,22 @@ fn nets_of(device: &Device, place: &Place) -> Result<Vec<IpNet>, String> {
 
 /// Collects the items of an object group and its nested groups with `add`. `kind` describes the
 /// group in error messages.
-fn held<T: Clone>(
+fn flatten_object_group<T: Clone>(
     groups: &BTreeMap<String, ObjectGroup<T>>,
     kind: &str,
     name: &str,
     add: fn(&mut Vec<T>, T),
 ) -> Result<Vec<T>, String> {
-    let mut held = Vec::new();
-    let mut next = vec![(name, 0)];
+    let mut items = Vec::new();
+    let mut stack = vec![(name, 0)];
     // Track visited groups, because repeated nested references would otherwise take exponential
     // time.
     let mut visited = BTreeSet::new();
-    while let Some((name, depth)) = next.pop() {
+    while let Some((name, depth)) = stack.pop() {
         if !visited.insert((name, depth)) {
             continue;
         }
-        if depth >= DEEPEST_GROUP {
+        if depth >= MAX_OBJECT_GROUP_DEPTH {
             return Err(format!(
                 "the object group `{name}` contains itself or is nested too deeply"
             ));
@@ -287,21 +287,21 @@ fn held<T: Clone>(
         let Some(group) = groups.get(name) else {
             return Err(format!("there is no object group of {kind} `{name}`"));
         };
-        if let Some((line, problem)) = group.unread.first() {
+        if let Some((line, problem)) = group.parse_errors.first() {
             return Err(format!(
                 "line {line} of the object group `{name}`: {problem}"
             ));
         }
         for item in &group.items {
-            add(&mut held, item.clone());
+            add(&mut items, item.clone());
         }
-        if held.len() > MOST_RULES {
+        if items.len() > MAX_RULES {
             return Err(format!("the object group `{name}` is too large"));
         }
-        next.extend(group.groups.iter().rev().map(|it| (it.as_str(), depth + 1)));
+        stack.extend(group.groups.iter().rev().map(|it| (it.as_str(), depth + 1)));
     }
-    if held.is_empty() {
+    if items.is_empty() {
         return Err(format!("the object group `{name}` is empty"));
     }
-    Ok(held)
+    Ok(items)
 }

@@ -11,38 +11,38 @@ use super::grammar::{self, Mode};
 use super::line::{self, Prompt};
 use super::statement::Statement;
 use super::text;
-use access_list::{is_remark, number_at, unnumbered};
-pub(super) use name::interface_name;
-use name::key;
+use access_list::{is_remark, number_at, strip_sequence_number};
+use name::block_key;
+pub(super) use name::canonical_interface_name;
 
 /// The running configuration being built, and the current configuration mode.
 #[derive(Debug, Default)]
-struct Running {
+struct RunningConfig {
     root: Statement,
     /// Path to the current mode: the index of the open statement at each nesting level.
-    open: Vec<usize>,
+    mode_path: Vec<usize>,
     /// Indentation of the command that entered the outermost mode or the current unrelated mode.
     indent: usize,
     /// Whether the current mode is unrelated to GET VPN.
-    other: bool,
+    in_unrelated_mode: bool,
 }
 
 /// A command that may continue on the next line.
-struct Pending {
+struct PendingCommand {
     line: usize,
     indent: usize,
     words: Vec<String>,
 }
 
-pub(super) fn configuration(text: &str) -> Vec<Statement> {
-    let mut running = Running::default();
-    let mut pending: Option<Pending> = None;
+pub(super) fn parse_configuration(text: &str) -> Vec<Statement> {
+    let mut running = RunningConfig::default();
+    let mut pending: Option<PendingCommand> = None;
     let lines = text::lines(text);
     let mut rest = lines.iter().enumerate();
     while let Some((index, full)) = rest.next() {
-        let (prompt, written) = line::without_prompt(full);
-        let content = written.trim();
-        if line::refuses(content) {
+        let (prompt, unprompted) = line::strip_prompt(full);
+        let content = unprompted.trim();
+        if line::is_command_error(content) {
             pending = None;
             continue;
         }
@@ -55,81 +55,81 @@ pub(super) fn configuration(text: &str) -> Vec<Statement> {
             rest.nth(length);
             continue;
         }
-        let words = line::words(content);
+        let words = line::split_words(content);
         if words.is_empty() {
             continue;
         }
         if prompt == Prompt::None
-            && let Some(before) = &mut pending
-            && is_rest(&before.words, &words)
+            && let Some(previous) = &mut pending
+            && is_continuation(&previous.words, &words)
         {
-            line::join(&mut before.words, words);
+            line::join(&mut previous.words, words);
             continue;
         }
-        if let Some(before) = pending.take() {
-            running.command(before.line, before.indent, before.words);
+        if let Some(previous) = pending.take() {
+            running.apply_command(previous.line, previous.indent, previous.words);
         }
         if prompt == Prompt::Exec && !grammar::begins_command(&words) {
             continue;
         }
         let indent = match prompt {
-            Prompt::None => written.chars().take_while(|c| c.is_whitespace()).count(),
+            Prompt::None => unprompted.chars().take_while(|c| c.is_whitespace()).count(),
             _ => 0,
         };
-        pending = Some(Pending {
+        pending = Some(PendingCommand {
             line: index.saturating_add(1),
             indent,
             words,
         });
     }
     if let Some(last) = pending {
-        running.command(last.line, last.indent, last.words);
+        running.apply_command(last.line, last.indent, last.words);
     }
-    running.root.below
+    running.root.children
 }
 
 /// Returns whether `words` continues the previous line instead of starting a new command.
-fn is_rest(before: &[String], words: &[String]) -> bool {
-    let at = match before.first() {
+fn is_continuation(previous: &[String], words: &[String]) -> bool {
+    let at = match previous.first() {
         Some(first) if first.eq_ignore_ascii_case("access-list") => 2,
         _ => 0,
     };
-    let entry = before.get(at..).unwrap_or_default();
-    if Mode::AccessList.knows(entry).is_some() {
+    let entry = previous.get(at..).unwrap_or_default();
+    if Mode::AccessList.match_command(entry).is_some() {
         if is_remark(entry) {
             !grammar::begins_command(words)
         } else {
             line::continues_entry(words)
         }
     } else {
-        grammar::wants_more(before) && !grammar::begins_command(words)
+        grammar::is_incomplete(previous) && !grammar::begins_command(words)
     }
 }
 
-impl Running {
+impl RunningConfig {
     /// Returns the open statement at nesting level `depth`. Level 0 is the global mode.
-    fn at(&mut self, depth: usize) -> &mut Statement {
+    fn statement_at(&mut self, depth: usize) -> &mut Statement {
         let mut statement = &mut self.root;
-        for index in self.open.iter().take(depth) {
+        for index in self.mode_path.iter().take(depth) {
             // Defensive check: the indices in the mode path should always be valid.
-            if *index >= statement.below.len() {
+            if *index >= statement.children.len() {
                 break;
             }
-            statement = &mut statement.below[*index];
+            statement = &mut statement.children[*index];
         }
         statement
     }
 
-    fn command(&mut self, line: usize, indent: usize, words: Vec<String>) {
+    fn apply_command(&mut self, line: usize, indent: usize, words: Vec<String>) {
         let first = words.first().map(|word| word.to_ascii_lowercase());
         match first.as_deref() {
             Some("ex" | "exi" | "exit" | "quit") => {
-                if !std::mem::take(&mut self.other) {
-                    self.open.pop();
+                if !std::mem::take(&mut self.in_unrelated_mode) {
+                    self.mode_path.pop();
                 }
                 return;
             }
-            Some("end" | "abort" | "\u{1a}" | "^z") => return self.leave(),
+            Some("end" | "abort" | "\u{1a}" | "^z") => return self.exit_to_global(),
             Some("do") => return,
             _ => {}
         }
@@ -138,60 +138,62 @@ impl Running {
         let Some(word) = bare.first() else {
             return;
         };
-        let act = |running: &mut Self, depth: usize, bare: Vec<String>| {
-            running.open.truncate(depth);
+        let apply = |running: &mut Self, depth: usize, bare: Vec<String>| {
+            running.mode_path.truncate(depth);
             if negated {
                 running.remove(line, first.as_deref() == Some("no"), bare);
             } else {
                 running.add(line, bare);
             }
         };
-        for depth in (1..=self.open.len()).rev() {
-            let mode = self.at(depth).mode;
+        for depth in (1..=self.mode_path.len()).rev() {
+            let mode = self.statement_at(depth).mode;
             let by_number = negated && mode == Mode::AccessList && bare.len() == 1;
             if by_number && word.parse::<u32>().is_ok() {
-                return act(self, depth, bare.to_vec());
+                return apply(self, depth, bare.to_vec());
             }
-            if let Some(known) = mode.knows(bare) {
-                return act(self, depth, known.words);
+            if let Some(matched) = mode.match_command(bare) {
+                return apply(self, depth, matched.words);
             }
         }
         let deeper = indent > self.indent;
         // Require exact keywords inside unrelated modes. For example, `host` in a DHCP pool is not
         // an abbreviation of `hostname`.
-        let exact = self.other && (deeper || "hostname".starts_with(&word.to_ascii_lowercase()));
-        let ours = grammar::is_ours(word, exact) && !(exact && deeper && word == "hostname");
-        if let Some(known) = Mode::Global
-            .knows(bare)
-            .filter(|known| ours && (known.complete || negated))
+        let exact = self.in_unrelated_mode
+            && (deeper || "hostname".starts_with(&word.to_ascii_lowercase()));
+        let is_global =
+            grammar::is_global_keyword(word, exact) && !(exact && deeper && word == "hostname");
+        if let Some(matched) = Mode::Global
+            .match_command(bare)
+            .filter(|matched| is_global && (matched.complete || negated))
         {
-            self.leave();
+            self.exit_to_global();
             self.indent = indent;
-            return act(self, 0, known.words);
+            return apply(self, 0, matched.words);
         }
         // `crypto map NAME` without a sequence number is valid only on an interface, so apply it to
         // the last interface.
-        let mut globals = self.root.below.iter();
+        let mut globals = self.root.children.iter();
         let interface = globals.rposition(|it| it.mode == Mode::Interface);
-        if let (Some(index), Some(known)) = (interface, Mode::Interface.knows(bare))
-            && known.words.iter().any(|word| word == "map")
-            && (known.complete || negated)
+        if let (Some(index), Some(matched)) = (interface, Mode::Interface.match_command(bare))
+            && matched.words.iter().any(|word| word == "map")
+            && (matched.complete || negated)
         {
-            self.open = vec![index];
-            return act(self, 1, known.words);
+            self.mode_path = vec![index];
+            return apply(self, 1, matched.words);
         }
-        let outermost = self.at(1).mode;
+        let outermost = self.statement_at(1).mode;
         let on_interface = outermost == Mode::Interface;
-        if grammar::is_other(word, on_interface) && !(on_interface && deeper)
-            || self.open.is_empty()
+        if grammar::is_unrelated_command(word, on_interface) && !(on_interface && deeper)
+            || self.mode_path.is_empty()
         {
-            if self.open.is_empty() && !self.other && is_stray(bare) {
+            if self.mode_path.is_empty() && !self.in_unrelated_mode && is_misplaced_command(bare) {
                 self.push(line, words, Mode::Global);
             }
-            if !(self.other && deeper) {
-                self.leave();
+            if !(self.in_unrelated_mode && deeper) {
+                self.exit_to_global();
                 self.indent = indent;
-                self.other = true;
+                self.in_unrelated_mode = true;
             }
             return;
         }
@@ -199,30 +201,30 @@ impl Running {
     }
 
     /// Returns to the global configuration mode.
-    fn leave(&mut self) {
-        self.open.clear();
-        self.other = false;
+    fn exit_to_global(&mut self) {
+        self.mode_path.clear();
+        self.in_unrelated_mode = false;
     }
 
     /// Adds a statement to the innermost open mode.
     fn push(&mut self, line: usize, words: Vec<String>, mode: Mode) -> usize {
-        let depth = self.open.len();
-        let below = &mut self.at(depth).below;
-        below.push(Statement {
+        let depth = self.mode_path.len();
+        let children = &mut self.statement_at(depth).children;
+        children.push(Statement {
             line,
             words,
             mode,
             ..Statement::default()
         });
-        below.len().saturating_sub(1)
+        children.len().saturating_sub(1)
     }
 
     fn add(&mut self, line: usize, mut words: Vec<String>) {
-        let depth = self.open.len();
-        let mode = self.at(depth).mode;
+        let depth = self.mode_path.len();
+        let mode = self.statement_at(depth).mode;
         let is = |index: usize, keyword: &str| words.get(index).is_some_and(|word| word == keyword);
         if mode == Mode::AccessList {
-            return self.entry(line, words);
+            return self.insert_acl_entry(line, words);
         }
         if mode == Mode::Global
             && is(0, "access-list")
@@ -236,56 +238,59 @@ impl Running {
             let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
             self.add(line, list.to_vec());
             let entry = words.split_off(2);
-            let known = Mode::AccessList.knows(&entry);
-            self.entry(line, known.map_or(entry, |known| known.words));
-            return self.leave();
+            let matched = Mode::AccessList.match_command(&entry);
+            self.insert_acl_entry(line, matched.map_or(entry, |matched| matched.words));
+            return self.exit_to_global();
         }
         if mode == Mode::Global && is(1, "access-list") && is(2, "resequence") {
             return self.resequence(&words);
         }
-        let Some(opened) = mode.opened(&words) else {
+        let Some(submode) = mode.submode(&words) else {
             self.push(line, words, Mode::Global);
             return;
         };
-        let wanted = key(opened, &words);
-        let is_same = |it: &Statement| it.mode == opened && key(opened, &it.words) == wanted;
-        let below = &mut self.at(depth).below;
-        let index = match below.iter_mut().enumerate().find(|(_, it)| is_same(it)) {
-            Some((index, present)) => {
-                if words.len() >= present.words.len() {
-                    present.words = words;
+        let target_key = block_key(submode, &words);
+        let is_same =
+            |it: &Statement| it.mode == submode && block_key(submode, &it.words) == target_key;
+        let children = &mut self.statement_at(depth).children;
+        let index = match children.iter_mut().enumerate().find(|(_, it)| is_same(it)) {
+            Some((index, existing)) => {
+                if words.len() >= existing.words.len() {
+                    existing.words = words;
                 }
                 index
             }
-            None => self.push(line, words, opened),
+            None => self.push(line, words, submode),
         };
-        self.open.push(index);
+        self.mode_path.push(index);
     }
 
     /// Applies a `no` or `default` command by removing the matching statements from the current
     /// mode. The `no` command itself is recorded, because it may disable a feature that is on by
     /// default.
     fn remove(&mut self, line: usize, no: bool, mut words: Vec<String>) {
-        let depth = self.open.len();
-        let mode = self.at(depth).mode;
+        let depth = self.mode_path.len();
+        let mode = self.statement_at(depth).mode;
         if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
             // `no access-list NUMBER` deletes the whole ACL, regardless of further arguments.
             words.truncate(2);
             let name = words.pop();
             self.root
-                .below
+                .children
                 .retain(|it| it.mode != Mode::AccessList || it.words.last() != name.as_ref());
             return;
         }
         let number = number_at(&words, 0);
-        let opened = mode.opened(&words);
-        let below = &mut self.at(depth).below;
+        let submode = mode.submode(&words);
+        let children = &mut self.statement_at(depth).children;
         match (mode, number) {
-            (Mode::AccessList, Some(number)) => below.retain(|entry| entry.place != number),
-            (Mode::AccessList, None) => below.retain(|entry| unnumbered(&entry.words) != words),
-            _ => below.retain(|it| match opened {
-                Some(opened) if it.mode == opened => {
-                    !key(opened, &it.words).starts_with(&key(opened, &words))
+            (Mode::AccessList, Some(number)) => children.retain(|entry| entry.sequence != number),
+            (Mode::AccessList, None) => {
+                children.retain(|entry| strip_sequence_number(&entry.words) != words)
+            }
+            _ => children.retain(|it| match submode {
+                Some(submode) if it.mode == submode => {
+                    !block_key(submode, &it.words).starts_with(&block_key(submode, &words))
                 }
                 _ => !it.words.starts_with(&words),
             }),
@@ -299,7 +304,7 @@ impl Running {
 
 /// Returns whether a command found in global mode belongs to a GET VPN submode. IOS rejects such a
 /// command.
-fn is_stray(words: &[String]) -> bool {
+fn is_misplaced_command(words: &[String]) -> bool {
     words.len() > 1
         && [
             Mode::Group,
@@ -309,20 +314,20 @@ fn is_stray(words: &[String]) -> bool {
             Mode::AccessList,
         ]
         .iter()
-        .filter_map(|mode| mode.knows(words))
-        .any(|known| known.complete && known.words.first() == words.first())
+        .filter_map(|mode| mode.match_command(words))
+        .any(|matched| matched.complete && matched.words.first() == words.first())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shape(statements: &[Statement]) -> String {
+    fn render_tree(statements: &[Statement]) -> String {
         statements
             .iter()
             .map(|statement| {
                 let head = statement.words.join(" ");
-                format!("[{head}{}]", shape(&statement.below))
+                format!("[{head}{}]", render_tree(&statement.children))
             })
             .collect()
     }
@@ -351,7 +356,7 @@ access-list 101 permit ip any any
 ";
 
     #[test]
-    fn indentation_prompts_and_words_give_the_same_configuration() {
+    fn indentation_and_prompts_do_not_change_the_result() {
         let expected = "[hostname ks1][crypto gdoi group G[identity number 1]\
             [server local[rekey transport unicast][sa ipsec 1[profile P][match address ipv4 101]]\
             [redundancy[local priority 10]]]][interface Gi0/0[encapsulation dot1Q 4][crypto map M]]\
@@ -365,12 +370,12 @@ access-list 101 permit ip any any
             each(|line| format!("ks1(config-x)#{}\n", line.trim_start())),
             each(|line| format!("  ks1(config)# {}\r\n", line.trim_start())),
         ] {
-            assert_eq!(shape(&configuration(&text)), expected, "{text}");
+            assert_eq!(render_tree(&parse_configuration(&text)), expected, "{text}");
         }
     }
 
     #[test]
-    fn commands_act_on_what_is_there() {
+    fn commands_modify_existing_configuration() {
         for (text, expected) in [
             (
                 "ip access-list extended L\n permit ip any any\n 5 deny tcp any any\n permit udp any any\n no 10\n",
@@ -392,7 +397,7 @@ access-list 101 permit ip any any
                 "[ip access-list extended 101[permit ip any 10.0.0.0 0.255.255.255][permit ip any 10.1.0.0 0.0.255.255 log]]",
             ),
         ] {
-            assert_eq!(shape(&configuration(text)), expected, "{text}");
+            assert_eq!(render_tree(&parse_configuration(text)), expected, "{text}");
         }
     }
 }

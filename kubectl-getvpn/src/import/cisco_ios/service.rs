@@ -1,6 +1,6 @@
 //! Parses the protocols and ports in service object groups.
 
-use super::entry::{ENDS_EARLY, Problem, Words, ports};
+use super::entry::{ParseError, UNEXPECTED_END, WordCursor, parse_ports};
 use super::port::{self, TCP, UDP};
 
 /// Protocol and ports of a service.
@@ -15,20 +15,20 @@ pub(super) struct Service {
 }
 
 /// Parses one line of a service object group, such as `tcp source gt 1023 eq 443`.
-pub(super) fn services(words: &[String]) -> Result<Vec<Service>, Problem> {
-    let mut words = Words::new(words);
-    let word = words.next().ok_or(ENDS_EARLY)?;
+pub(super) fn parse_services(words: &[String]) -> Result<Vec<Service>, ParseError> {
+    let mut words = WordCursor::new(words);
+    let word = words.next().ok_or(UNEXPECTED_END)?;
     let protocols = if word.eq_ignore_ascii_case("tcp-udp") {
         vec![Some(TCP), Some(UDP)]
     } else {
-        vec![port::protocol(word, false).ok_or("unknown protocol")?]
+        vec![port::parse_protocol(word, false).ok_or("unknown protocol")?]
     };
     let (mut source_ports, mut destination_ports) = (Vec::new(), Vec::new());
     if protocols.contains(&Some(TCP)) || protocols.contains(&Some(UDP)) {
-        if words.take("source") {
-            source_ports = ports(&mut words)?;
+        if words.consume_keyword("source") {
+            source_ports = parse_ports(&mut words)?;
         }
-        destination_ports = ports(&mut words)?;
+        destination_ports = parse_ports(&mut words)?;
     }
     if words.peek().is_some() {
         return Err("unsupported match condition");

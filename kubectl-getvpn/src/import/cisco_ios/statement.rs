@@ -14,9 +14,9 @@ pub(super) struct Statement {
     /// The configuration mode that this command enters.
     pub(super) mode: Mode,
     /// Sequence number of an ACL entry, either explicit or automatically assigned.
-    pub(super) place: u32,
+    pub(super) sequence: u32,
     /// The commands in this statement's submode.
-    pub(super) below: Vec<Statement>,
+    pub(super) children: Vec<Statement>,
 }
 
 impl Statement {
@@ -26,36 +26,36 @@ impl Statement {
     }
 
     /// Returns the last word. Useful for names that follow optional keywords such as `ipv4`.
-    pub(super) fn last(&self) -> &str {
+    pub(super) fn last_word(&self) -> &str {
         self.words.last().map_or("", String::as_str)
     }
 
     /// Returns the words starting at index `from`.
-    pub(super) fn rest(&self, from: usize) -> &[String] {
+    pub(super) fn words_from(&self, from: usize) -> &[String] {
         self.words.get(from..).unwrap_or_default()
     }
 
     /// Returns the line number and the name that the command refers to, which is its last word.
     pub(super) fn reference(&self) -> (usize, String) {
-        (self.line, self.last().to_owned())
+        (self.line, self.last_word().to_owned())
     }
 
     /// Returns whether the word at `index` equals `keyword`, ignoring case.
-    pub(super) fn is(&self, index: usize, keyword: &str) -> bool {
+    pub(super) fn word_is(&self, index: usize, keyword: &str) -> bool {
         self.word(index).eq_ignore_ascii_case(keyword)
     }
 
     /// Returns whether the command starts with `keywords`, ignoring case.
-    pub(super) fn starts(&self, keywords: &[&str]) -> bool {
+    pub(super) fn starts_with(&self, keywords: &[&str]) -> bool {
         keywords
             .iter()
             .enumerate()
-            .all(|(index, keyword)| self.is(index, keyword))
+            .all(|(index, keyword)| self.word_is(index, keyword))
     }
 
     /// Returns the index of the first occurrence of `keyword`.
     pub(super) fn find(&self, keyword: &str) -> Option<usize> {
-        (0..self.words.len()).find(|index| self.is(*index, keyword))
+        (0..self.words.len()).find(|index| self.word_is(*index, keyword))
     }
 
     /// Parses the word at `index`, for example as a number or an address.
@@ -64,8 +64,8 @@ impl Statement {
     }
 
     /// Returns the command's text for use in notes, with possible keys and passwords redacted.
-    pub(super) fn text(&self) -> String {
-        const SECRET: [&str; 7] = [
+    pub(super) fn redacted_text(&self) -> String {
+        const SECRET_KEYWORDS: [&str; 7] = [
             "key",
             "key-string",
             "pre-shared-key",
@@ -74,7 +74,10 @@ impl Statement {
             "passphrase",
             "community",
         ];
-        let hidden = SECRET.iter().filter_map(|name| self.find(name)).min();
+        let hidden = SECRET_KEYWORDS
+            .iter()
+            .filter_map(|name| self.find(name))
+            .min();
         match hidden {
             Some(at) if at + 1 < self.words.len() => {
                 let shown = self.words.get(..=at).unwrap_or_default();
@@ -90,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_not_part_of_a_statements_text() {
+    fn statement_text_redacts_secrets() {
         for line in [
             "crypto isakmp key 6 S3cr3t address 10.0.0.1",
             "pre-shared-key local S3cr3t",
@@ -100,7 +103,7 @@ mod tests {
                 words: line.split(' ').map(str::to_owned).collect(),
                 ..Statement::default()
             };
-            let text = statement.text();
+            let text = statement.redacted_text();
             assert!(!text.contains("S3cr3t") && text.ends_with('…'), "{text}");
         }
     }

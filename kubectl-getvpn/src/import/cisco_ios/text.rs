@@ -8,21 +8,21 @@ pub(super) fn lines(text: &str) -> Vec<String> {
     // feeds.
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split([end, '\u{b}', '\u{2028}', '\u{2029}'])
-        .map(shown)
+        .map(render_line)
         .collect()
 }
 
 /// Applies a line's terminal control characters and removes pager prompts.
-fn shown(line: &str) -> String {
-    let mut shown = String::new();
+fn render_line(line: &str) -> String {
+    let mut rendered = String::new();
     let mut characters = line.trim_end_matches('\r').chars().peekable();
     while let Some(c) = characters.next() {
         match c {
             '\u{8}' => {
-                shown.pop();
+                rendered.pop();
             }
             // The pager uses a carriage return to overwrite its prompt.
-            '\r' if PAGERS.iter().any(|pager| shown.contains(pager)) => shown.clear(),
+            '\r' if PAGER_PROMPTS.iter().any(|pager| rendered.contains(pager)) => rendered.clear(),
             '\r' => {}
             // Skip ANSI escape sequences such as `ESC [ 0 m`, which end with a letter.
             '\u{1b}' => {
@@ -30,16 +30,16 @@ fn shown(line: &str) -> String {
                     characters.find(char::is_ascii_alphabetic);
                 }
             }
-            _ => shown.extend(typed(c)),
+            _ => rendered.extend(normalize_char(c)),
         }
     }
-    without_pager(&shown)
+    strip_pager_prompt(&rendered)
 }
 
 /// Maps typographic characters from word processors, email or web pages back to ASCII, and drops
 /// invisible characters. `\u{91}` to `\u{97}` are Windows-1252 characters that were decoded as
 /// Latin-1.
-fn typed(c: char) -> Option<char> {
+fn normalize_char(c: char) -> Option<char> {
     match c {
         '\0' | '\u{7}' | '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
         '\u{96}' | '\u{97}' | '\u{2010}'..='\u{2015}' | '\u{2212}' => Some('-'),
@@ -51,11 +51,11 @@ fn typed(c: char) -> Option<char> {
 }
 
 /// Prompts that pagers print while waiting for a key press.
-const PAGERS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "---MORE---"];
+const PAGER_PROMPTS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "---MORE---"];
 
 /// Strips a leading pager prompt, which remains in logs that dropped the backspace characters.
-fn without_pager(line: &str) -> String {
-    let found = PAGERS
+fn strip_pager_prompt(line: &str) -> String {
+    let found = PAGER_PROMPTS
         .iter()
         .find_map(|pager| line.trim_start().strip_prefix(pager));
     found.map_or_else(|| line.to_owned(), str::to_owned)
@@ -66,18 +66,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_word_processor_made_of_a_line_is_what_was_typed() {
+    fn normalizes_typographic_characters() {
         for line in [
             "ip access\u{2011}list \u{201c}a\u{201d}",
             "ip\u{a0}access\u{96}list\u{2009}\u{93}a\u{94}",
             "\u{200b}ip access\u{2013}li\u{ad}st \"a\"",
         ] {
-            assert_eq!(shown(line), "ip access-list \"a\"", "{line:?}");
+            assert_eq!(render_line(line), "ip access-list \"a\"", "{line:?}");
         }
     }
 
     #[test]
-    fn what_a_terminal_wrote_over_is_gone() {
+    fn removes_pager_prompts_and_control_sequences() {
         for line in [
             " --More-- \u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}          \u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8}\u{8} permit",
             " --More-- \r          \r permit",
@@ -85,7 +85,7 @@ mod tests {
             "\u{1b}[K permit\r",
             "<--- More ---> permit",
         ] {
-            assert_eq!(shown(line).trim(), "permit", "{line:?}");
+            assert_eq!(render_line(line).trim(), "permit", "{line:?}");
         }
         assert_eq!(lines("a\rb\r"), ["a", "b", ""]);
         assert_eq!(lines("a\u{b}b\u{2028}c"), ["a", "b", "c"]);

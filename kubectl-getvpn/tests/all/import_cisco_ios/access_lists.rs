@@ -3,13 +3,13 @@
 
 use crds::v1alpha1::{Action, FailureMode, LocalBypass, Mirror, Protocol};
 
-use super::support::{accepted, assert_noted, import};
+use super::support::{assert_noted, assert_valid, import};
 
 // GET VPN row 163
 #[test]
-fn in_the_lists_of_a_member_deny_lets_go_in_clear_and_permit_does_not() {
+fn member_acl_deny_allows_plaintext_and_permit_does_not() {
     let import = import(&["01-key-server-unicast.cfg", "03-member-fail-close.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let member = &manifests.members[0].spec;
     assert_eq!(
         manifests.members[0].metadata.name.as_deref(),
@@ -50,9 +50,9 @@ fn in_the_lists_of_a_member_deny_lets_go_in_clear_and_permit_does_not() {
 
 // GET VPN row 163
 #[test]
-fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
+fn permit_before_deny_never_allows_more_plaintext() {
     let import = import(&["15-inverted-lists.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let member = &manifests.members[0].spec;
     let allowed = &member.fail_closed.as_ref().expect("fail-close").allow_clear;
     // The ICMP and SSH entries overlap earlier permit entries, so only NTP remains.
@@ -93,9 +93,9 @@ fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
 }
 
 #[test]
-fn conditions_that_rules_do_not_have_never_make_more_go_in_clear() {
+fn unsupported_conditions_never_allow_more_plaintext() {
     let import = import(&["16-conditions.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let rules = &manifests.security_associations[0].spec.rules;
     assert!(rules.iter().all(|rule| rule.action == Action::Permit));
     let udp = rules
@@ -139,9 +139,9 @@ fn conditions_that_rules_do_not_have_never_make_more_go_in_clear() {
 }
 
 #[test]
-fn a_list_that_is_too_long_for_one_object_becomes_several() {
+fn long_acl_is_split_into_several_associations() {
     let import = import(&["13-large-list.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let orders: Vec<i32> = manifests
         .security_associations
         .iter()
@@ -163,8 +163,8 @@ fn a_list_that_is_too_long_for_one_object_becomes_several() {
 }
 
 #[test]
-fn an_address_that_is_denied_first_may_not_join() {
-    let manifests = accepted(&import(&["14-authorization-holes.cfg"]));
+fn authorization_excludes_addresses_denied_earlier() {
+    let manifests = assert_valid(&import(&["14-authorization-holes.cfg"]));
     let addresses: Vec<&str> = manifests.groups[0]
         .spec
         .authorization

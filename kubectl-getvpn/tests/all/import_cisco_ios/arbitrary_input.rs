@@ -3,10 +3,10 @@
 use kubectl_getvpn::import::cisco_ios::{self, Source};
 use proptest::prelude::*;
 
-use super::support::{CASES, for_routers, load, read};
+use super::support::{CASES, import_for_routers, load, read_sample};
 
 /// Generates text from real IOS commands, so that the input reaches deep into the parser.
-fn vocabulary() -> impl Strategy<Value = String> {
+fn ios_like_text() -> impl Strategy<Value = String> {
     let word = prop_oneof![
         6 => prop::sample::select(vec![
             "crypto gdoi group G", "crypto gkm group ipv6 G", "identity number 1", "identity address ipv4 1.2.3.4",
@@ -40,25 +40,22 @@ fn vocabulary() -> impl Strategy<Value = String> {
 }
 
 /// Asserts that the output for `text` passes API server validation and is deterministic.
-fn always_holds(text: &str) {
+fn assert_import_invariants(text: &str) {
     let source = [Source { name: "x", text }, Source { name: "y", text }];
     for sources in [&source[..1], &source[..]] {
         let import = cisco_ios::convert(sources);
         if import.is_empty() {
-            assert!(import.yaml().is_empty());
+            assert!(import.to_yaml().is_empty());
         } else {
             load(&import);
         }
-        assert_eq!(import.yaml(), cisco_ios::convert(sources).yaml());
+        assert_eq!(import.to_yaml(), cisco_ios::convert(sources).to_yaml());
     }
-    match for_routers(&[("x", text)], &["10.1.0.1"]) {
+    match import_for_routers(&[("x", text)], &["10.1.0.1"]) {
         Ok((import, _)) => drop(load(&import)),
         // Blockers must refer to the input file. Errors from the final validation would refer to
         // resources that the user never sees.
-        Err(obstacles) => assert!(
-            obstacles.iter().all(|it| it.source == "x"),
-            "{obstacles:#?}"
-        ),
+        Err(blockers) => assert!(blockers.iter().all(|it| it.source == "x"), "{blockers:#?}"),
     }
 }
 
@@ -66,21 +63,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
     #[test]
-    fn arbitrary_text_never_panics_and_never_gives_refused_resources(text in "\\PC{0,400}|[\\x00-\\x7f\n ]{0,400}") {
-        always_holds(&text);
+    fn arbitrary_text_never_panics_or_yields_invalid_resources(text in "\\PC{0,400}|[\\x00-\\x7f\n ]{0,400}") {
+        assert_import_invariants(&text);
     }
 
     #[test]
-    fn any_mixture_of_commands_gives_resources_that_are_accepted(text in vocabulary()) {
-        always_holds(&text);
+    fn random_commands_yield_valid_resources(text in ios_like_text()) {
+        assert_import_invariants(&text);
     }
 
     #[test]
-    fn a_configuration_with_lines_removed_or_repeated_gives_resources_that_are_accepted(
+    fn dropped_or_repeated_lines_yield_valid_resources(
         case in 0_usize..CASES.len(),
         picks in prop::collection::vec(0_usize..80, 0..90),
     ) {
-        let text: String = CASES[case].iter().map(|name| read(name)).collect();
+        let text: String = CASES[case].iter().map(|name| read_sample(name)).collect();
         let lines: Vec<&str> = text.lines().collect();
         let text: String = picks
             .into_iter()
@@ -91,6 +88,6 @@ proptest! {
                 lines.get(*at).map(|line| format!("{line}\n"))
             })
             .collect();
-        always_holds(&text);
+        assert_import_invariants(&text);
     }
 }

@@ -2,12 +2,12 @@
 
 use crds::v1alpha1::{AntiReplayMode, Encryption};
 
-use super::support::{accepted, assert_noted, import};
+use super::support::{assert_noted, assert_valid, import};
 
 #[test]
-fn times_that_do_not_fit_each_other_are_made_to_fit_with_a_note() {
+fn inconsistent_timers_are_adjusted_with_a_note() {
     let import = import(&["08-short-times.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let group = &manifests.groups[0].spec;
     assert_eq!(
         group.group_id,
@@ -37,9 +37,9 @@ fn times_that_do_not_fit_each_other_are_made_to_fit_with_a_note() {
 }
 
 #[test]
-fn old_algorithms_become_new_ones_and_each_is_named() {
+fn legacy_algorithms_are_replaced_with_a_note() {
     let import = import(&["11-legacy.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     assert_eq!(manifests.groups.len(), 1, "banner text is ignored");
     let association = &manifests.security_associations[0].spec;
     assert_eq!(association.transform.encryption, Encryption::Aes256Gcm);
@@ -73,9 +73,9 @@ fn old_algorithms_become_new_ones_and_each_is_named() {
 
 // GET VPN rows 16, 17
 #[test]
-fn what_is_not_offered_is_refused_by_name() {
+fn unsupported_features_are_reported() {
     let import = import(&["12-member-many.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let names: Vec<_> = manifests
         .members
         .iter()

@@ -1,10 +1,10 @@
 //! Checks that the output for every sample configuration is valid, matches its golden file and
 //! contains no keys.
 
-use super::support::{CASES, accepted, directory, import, load};
+use super::support::{CASES, assert_valid, fixtures_directory, import, load};
 
 #[test]
-fn every_configuration_becomes_resources_that_api_server_and_operator_accept() {
+fn every_sample_yields_valid_resources() {
     for names in CASES {
         // Skip operator validation: this device serves one group and is a member of another group
         // that is not in the input.
@@ -12,22 +12,24 @@ fn every_configuration_becomes_resources_that_api_server_and_operator_accept() {
             load(&import(names));
             continue;
         }
-        assert!(!accepted(&import(names)).is_empty(), "{names:?}");
+        assert!(!assert_valid(&import(names)).is_empty(), "{names:?}");
     }
 }
 
 /// Set `UPDATE_EXPECTED` to regenerate the golden files, then review the diff.
 #[test]
-fn every_configuration_becomes_the_yaml_that_was_reviewed() {
+fn every_sample_matches_its_golden_file() {
     for names in CASES {
-        let yaml = import(names).yaml();
+        let yaml = import(names).to_yaml();
         assert_eq!(
             yaml,
-            import(names).yaml(),
+            import(names).to_yaml(),
             "the same input gives the same output"
         );
         let stem = names.last().expect("a name").trim_end_matches(".cfg");
-        let path = directory().join("expected").join(format!("{stem}.yaml"));
+        let path = fixtures_directory()
+            .join("expected")
+            .join(format!("{stem}.yaml"));
         if std::env::var_os("UPDATE_EXPECTED").is_some() {
             std::fs::write(&path, &yaml).expect("the file can be written");
         }
@@ -37,9 +39,9 @@ fn every_configuration_becomes_the_yaml_that_was_reviewed() {
 }
 
 #[test]
-fn no_key_of_a_configuration_is_in_the_result() {
+fn output_contains_no_secrets() {
     for names in CASES {
-        let text = import(names).yaml();
+        let text = import(names).to_yaml();
         for secret in ["n0tInTheResult", "s3cr3t", "30820242"] {
             assert!(!text.contains(secret), "{names:?}: {text}");
         }

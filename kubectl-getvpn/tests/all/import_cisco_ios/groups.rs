@@ -5,12 +5,12 @@ use crds::v1alpha1::{
     Protocol, RekeyTransport,
 };
 
-use super::support::{CASES, accepted, assert_noted, import, load};
+use super::support::{CASES, assert_noted, assert_valid, import, load};
 
 #[test]
-fn a_key_server_becomes_a_group_with_its_times_peers_and_rules_in_order() {
+fn key_server_becomes_group_with_timers_peers_and_ordered_rules() {
     let import = import(&["01-key-server-unicast.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let group = &manifests.groups[0].spec;
     assert_eq!(group.group_id, 1234);
     let key_servers = group.key_servers.as_ref().expect("key servers");
@@ -69,7 +69,7 @@ fn a_key_server_becomes_a_group_with_its_times_peers_and_rules_in_order() {
 #[test]
 fn a_multicast_group_with_certificates_keeps_address_port_and_subjects() {
     let import = import(&["02-key-server-multicast.cfg"]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     let group = &manifests.groups[0].spec;
     let multicast = group.rekey.multicast.as_ref().expect("multicast");
     assert_eq!(
@@ -102,9 +102,9 @@ fn a_multicast_group_with_certificates_keeps_address_port_and_subjects() {
 }
 
 #[test]
-fn key_servers_and_members_of_several_configurations_find_each_other() {
+fn merges_key_servers_and_members_across_configurations() {
     let import = import(CASES[3]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     assert_eq!(manifests.groups.len(), 1, "one group, described twice");
     let key_servers = manifests.groups[0]
         .spec
@@ -149,7 +149,7 @@ fn key_servers_and_members_of_several_configurations_find_each_other() {
 }
 
 #[test]
-fn receive_only_and_passive_come_along() {
+fn imports_receive_only_and_passive() {
     let import = import(&["09-migration.cfg"]);
     let manifests = load(&import);
     assert_eq!(manifests.groups[0].spec.direction, Direction::ReceiveOnly);
@@ -161,7 +161,7 @@ fn receive_only_and_passive_come_along() {
 
 #[test]
 fn a_pasted_session_without_indentation_is_read_like_a_running_configuration() {
-    let manifests = accepted(&import(&["10-pasted-flat.cfg"]));
+    let manifests = assert_valid(&import(&["10-pasted-flat.cfg"]));
     let group = &manifests.groups[0].spec;
     assert_eq!(group.group_id, 4321);
     assert_eq!(group.key_servers.as_ref().expect("key servers").replicas, 2);

@@ -3,10 +3,10 @@
 
 use kubectl_getvpn::import::cisco_ios::{self, Import, Source};
 
-use super::support::accepted_text;
+use super::support::import_and_validate;
 
 /// The reference configuration, as printed by `show running-config`.
-const PRINTED: &str = "\
+const RUNNING_CONFIG: &str = "\
 hostname hub
 crypto isakmp policy 10
  encryption aes 256
@@ -43,30 +43,30 @@ access-list 130 permit udp 10.60.0.0 0.0.255.255 10.60.0.0 0.0.255.255 range 500
 ";
 
 /// Returns the imported YAML without comments, because comments contain line numbers.
-fn resources(import: &Import) -> String {
-    let yaml = import.yaml();
+fn yaml_without_comments(import: &Import) -> String {
+    let yaml = import.to_yaml();
     let lines = yaml
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-fn read(octets: &[u8]) -> String {
-    let text = runtime::text::decode_ascii(octets);
-    accepted_text(&text);
-    resources(&cisco_ios::convert(&[Source {
+fn import_bytes(bytes: &[u8]) -> String {
+    let text = runtime::text::decode_ascii(bytes);
+    import_and_validate(&text);
+    yaml_without_comments(&cisco_ios::convert(&[Source {
         name: "x",
         text: &text,
     }]))
 }
 
 /// Applies `change` to each line of the reference configuration.
-fn each(change: impl Fn(&str) -> String) -> String {
-    PRINTED.lines().map(change).collect()
+fn map_lines(change: impl Fn(&str) -> String) -> String {
+    RUNNING_CONFIG.lines().map(change).collect()
 }
 
-fn assert_same(form: &str, octets: &[u8]) {
-    let (found, expected) = (read(octets), read(PRINTED.as_bytes()));
+fn assert_same(form: &str, bytes: &[u8]) {
+    let (found, expected) = (import_bytes(bytes), import_bytes(RUNNING_CONFIG.as_bytes()));
     assert!(
         found == expected,
         "{form}: is\n{found}\nand not\n{expected}"
@@ -77,18 +77,18 @@ fn assert_same(form: &str, octets: &[u8]) {
 fn every_indentation_and_every_prompt_gives_the_same_resources() {
     let indent = |line: &str| line.len() - line.trim_start().len();
     for (form, text) in [
-        ("flat", each(|line| format!("{}\n", line.trim()))),
+        ("flat", map_lines(|line| format!("{}\n", line.trim()))),
         (
             "deeper",
-            each(|line| format!("{}{line}\n", " ".repeat(4 + 3 * indent(line)))),
+            map_lines(|line| format!("{}{line}\n", " ".repeat(4 + 3 * indent(line)))),
         ),
         (
             "tabs",
-            each(|line| format!("{}{}\n", "\t".repeat(indent(line)), line.trim())),
+            map_lines(|line| format!("{}{}\n", "\t".repeat(indent(line)), line.trim())),
         ),
         (
             "all but the first line",
-            each(|line| {
+            map_lines(|line| {
                 let indent = if line.starts_with("hostname") {
                     ""
                 } else {
@@ -99,19 +99,19 @@ fn every_indentation_and_every_prompt_gives_the_same_resources() {
         ),
         (
             "prompts",
-            each(|line| format!("hub(config-any)#{}\n", line.trim())),
+            map_lines(|line| format!("hub(config-any)#{}\n", line.trim())),
         ),
         (
             "prompts in a list",
-            each(|line| format!("   hub(config)# {}\n", line.trim())),
+            map_lines(|line| format!("   hub(config)# {}\n", line.trim())),
         ),
         (
             "a line at column 0",
-            PRINTED
+            RUNNING_CONFIG
                 .replace("  address ipv4", "address ipv4")
                 .replace("   local", "local"),
         ),
-        ("quoted by mail", each(|line| format!("> {line}\n"))),
+        ("quoted by mail", map_lines(|line| format!("> {line}\n"))),
     ] {
         assert_same(form, text.as_bytes());
     }
@@ -119,14 +119,17 @@ fn every_indentation_and_every_prompt_gives_the_same_resources() {
 
 #[test]
 fn every_encoding_and_line_end_gives_the_same_resources() {
-    let accented = PRINTED.replace(
+    let accented = RUNNING_CONFIG.replace(
         "hostname hub\n",
         "hostname hub\nsnmp-server location Zürich\n",
     );
     let wide: Vec<u16> = accented.encode_utf16().collect();
-    let marked = |mark: &[u8], octets: Vec<u8>| [mark, &octets].concat();
-    for (form, octets) in [
-        ("byte-order mark", marked(b"\xef\xbb\xbf", PRINTED.into())),
+    let marked = |mark: &[u8], bytes: Vec<u8>| [mark, &bytes].concat();
+    for (form, bytes) in [
+        (
+            "byte-order mark",
+            marked(b"\xef\xbb\xbf", RUNNING_CONFIG.into()),
+        ),
         (
             "UTF-16, low byte first",
             marked(
@@ -148,37 +151,37 @@ fn every_encoding_and_line_end_gives_the_same_resources() {
                 .filter_map(|c| u8::try_from(c).ok())
                 .collect(),
         ),
-        ("CR LF", PRINTED.replace('\n', "\r\n").into()),
-        ("CR", PRINTED.replace('\n', "\r").into()),
-        ("CR CR LF", PRINTED.replace('\n', "\r\r\n").into()),
+        ("CR LF", RUNNING_CONFIG.replace('\n', "\r\n").into()),
+        ("CR", RUNNING_CONFIG.replace('\n', "\r").into()),
+        ("CR CR LF", RUNNING_CONFIG.replace('\n', "\r\r\n").into()),
     ] {
-        assert_same(form, &octets);
+        assert_same(form, &bytes);
     }
 }
 
 #[test]
-fn what_terminals_add_is_no_part_of_a_configuration() {
-    let pager = |answer: &str| {
-        let lines = PRINTED.lines().enumerate();
+fn terminal_artifacts_are_ignored() {
+    let pager = |prompt: &str| {
+        let lines = RUNNING_CONFIG.lines().enumerate();
         lines
             .map(|(index, line)| {
                 if index % 7 == 6 {
-                    format!("{answer}{line}\n")
+                    format!("{prompt}{line}\n")
                 } else {
                     format!("{line}\n")
                 }
             })
             .collect::<String>()
     };
-    let back = "\u{8}".repeat(9);
+    let backspaces = "\u{8}".repeat(9);
     let logged = format!(
         "hub>enable\nPassword:\nhub#terminal length 0\nhub#show running-config\nBuilding configuration...\n\n\
-         Current configuration : 2310 bytes\n!\n! Last configuration change at 08:12:44 UTC\n!\nversion 15.9\n{PRINTED}!\nend\n\nhub#exit\n"
+         Current configuration : 2310 bytes\n!\n! Last configuration change at 08:12:44 UTC\n!\nversion 15.9\n{RUNNING_CONFIG}!\nend\n\nhub#exit\n"
     );
-    let typed = each(|line| {
-        let refused = "hub(config-x)#sa ipsec foo bar\n                  ^\n% Invalid input detected at '^' marker.\n\n";
+    let typed = map_lines(|line| {
+        let rejected = "hub(config-x)#sa ipsec foo bar\n                  ^\n% Invalid input detected at '^' marker.\n\n";
         let before = if line.contains("redundancy") {
-            refused
+            rejected
         } else {
             ""
         };
@@ -190,7 +193,7 @@ fn what_terminals_add_is_no_part_of_a_configuration() {
     for (form, text) in [
         (
             "pager, written over",
-            pager(&format!(" --More-- {back}        {back}")),
+            pager(&format!(" --More-- {backspaces}        {backspaces}")),
         ),
         ("pager, carriage return", pager(" --More-- \r          \r")),
         ("pager, left as it is", pager(" --More-- ")),
@@ -202,13 +205,13 @@ fn what_terminals_add_is_no_part_of_a_configuration() {
 }
 
 #[test]
-fn commands_are_read_as_the_router_reads_them() {
+fn commands_are_interpreted_as_on_ios() {
     let again =
         "crypto gdoi group WAN\n server local\n  redundancy\n   peer address ipv4 10.40.0.2\n";
     for (form, text) in [
         (
             "short keywords",
-            PRINTED
+            RUNNING_CONFIG
                 .replace("crypto gdoi group", "cry gd gr")
                 .replace("server local", "ser lo")
                 .replace("match address ipv4", "ma add ipv4")
@@ -220,10 +223,10 @@ fn commands_are_read_as_the_router_reads_them() {
                 .replace("transform-set", "trans")
                 .replace("eq 22", "eq 22 log"),
         ),
-        ("`gkm`", PRINTED.replace("crypto gdoi", "crypto gkm")),
+        ("`gkm`", RUNNING_CONFIG.replace("crypto gdoi", "crypto gkm")),
         (
             "`exit` after each association",
-            each(|line| {
+            map_lines(|line| {
                 let exit = if line.contains("sa ipsec 20") || line.contains("  address") {
                     "exit\n"
                 } else {
@@ -236,24 +239,24 @@ fn commands_are_read_as_the_router_reads_them() {
             "a group that is opened again",
             format!(
                 "{}{again}",
-                PRINTED.replace("   peer address ipv4 10.40.0.2\n", "")
+                RUNNING_CONFIG.replace("   peer address ipv4 10.40.0.2\n", "")
             ),
         ),
         (
             "remarks behind commands",
-            each(|line| format!("{line} ! as planned\n")),
+            map_lines(|line| format!("{line} ! as planned\n")),
         ),
         (
             "what was there before and is removed",
             format!(
                 "access-list 130 deny ip any any\nno access-list 130\ncrypto gdoi group OLD\n identity number 1\n server local\n\
-                 no crypto gdoi group OLD\n{PRINTED}ip access-list extended SITES\n 5 deny ip any any\n no 5\n\
+                 no crypto gdoi group OLD\n{RUNNING_CONFIG}ip access-list extended SITES\n 5 deny ip any any\n no 5\n\
                  crypto gdoi group WAN\n server local\n  sa ipsec 30\n   match address ipv4 130\n  no sa ipsec 30\n"
             ),
         ),
         (
             "wrapped lines",
-            PRINTED
+            RUNNING_CONFIG
                 .replace("10.50.0.0 0.0.255.255\n", "10.50.0.0\n0.0.255.255\n")
                 .replace("10.40.0.0 0.0.255.255\n", "10.40.0.0 0.0.25\n5.255\n")
                 .replace(" range 5000 5010", "\nrange 5000 5010")
@@ -271,7 +274,7 @@ fn commands_are_read_as_the_router_reads_them() {
 }
 
 #[test]
-fn a_remark_at_an_interface_is_no_part_of_its_name() {
+fn trailing_comment_is_not_part_of_interface_name() {
     let text = "crypto gdoi group G\n identity number 7\n server address ipv4 10.9.0.1\ncrypto map M 10 gdoi\n set group G\n\
                 interface Gi0/0!uplink\n crypto map M\n";
     let import = cisco_ios::convert(&[Source { name: "x", text }]);

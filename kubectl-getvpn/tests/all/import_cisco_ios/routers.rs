@@ -1,33 +1,37 @@
 //! Tests of `--keep-routers`: the generated GDOI groups and the routers' migration commands.
 
-use kubectl_getvpn::import::cisco_ios::{self, Import, Router, Source, Weight};
+use kubectl_getvpn::import::cisco_ios::{self, Import, Router, Severity, Source};
 
-use super::semantics::key_server;
-use super::support::{CASES, accepted, directory, for_routers, load, policy_of, read};
+use super::semantics::key_server_config;
+use super::support::{
+    CASES, assert_valid, first_group_policy, fixtures_directory, import_for_routers, load,
+    read_sample,
+};
 
-const ALL: &str = "access-list 101 permit ip 10.0.0.0 0.255.255.255 10.0.0.0 0.255.255.255\n";
-const MEMBER: &str = "hostname R\ncrypto gdoi group MINE\n identity number 7\n server address ipv4 10.0.0.1\n\
+const PERMIT_ALL_SITES: &str =
+    "access-list 101 permit ip 10.0.0.0 0.255.255.255 10.0.0.0 0.255.255.255\n";
+const MEMBER_CONFIG: &str = "hostname R\ncrypto gdoi group MINE\n identity number 7\n server address ipv4 10.0.0.1\n\
     crypto map M 10 gdoi\n set group MINE\ninterface Gi0/0\n ip address 10.1.0.1 255.255.255.0\n crypto map M\n";
 
-fn samples(names: &[&str]) -> Option<(Import, Vec<Router>)> {
-    let texts: Vec<String> = names.iter().map(|name| read(name)).collect();
+fn import_samples(names: &[&str]) -> Option<(Import, Vec<Router>)> {
+    let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
     let files = names.iter().copied().zip(texts.iter().map(String::as_str));
-    for_routers(&Vec::from_iter(files), &["10.1.0.1"]).ok()
+    import_for_routers(&Vec::from_iter(files), &["10.1.0.1"]).ok()
 }
 
-fn moved(key_server: &str, member: &str) -> (Import, Vec<Router>) {
-    for_routers(&[("ks", key_server), ("gm", member)], &[]).expect("a result")
+fn import_pair(key_server: &str, member: &str) -> (Import, Vec<Router>) {
+    import_for_routers(&[("ks", key_server), ("gm", member)], &[]).expect("a result")
 }
 
-fn says(import: &Import, weight: Weight, words: &str) -> bool {
+fn has_note(import: &Import, severity: Severity, fragment: &str) -> bool {
     let mut notes = import.notes.iter();
-    notes.any(|note| note.weight == weight && note.message.contains(words))
+    notes.any(|note| note.severity == severity && note.message.contains(fragment))
 }
 
 #[test]
-fn every_key_server_becomes_groups_that_admit_routers_and_that_the_validator_accepts() {
+fn every_key_server_sample_yields_valid_gdoi_groups() {
     for names in CASES {
-        let Some((import, routers)) = samples(names) else {
+        let Some((import, routers)) = import_samples(names) else {
             // Only the samples without a key server may fail to import.
             assert!(matches!(
                 names,
@@ -40,14 +44,14 @@ fn every_key_server_becomes_groups_that_admit_routers_and_that_the_validator_acc
         let check = if names == ["09-migration.cfg"] {
             load
         } else {
-            accepted
+            assert_valid
         };
-        let policy = policy_of(&check(&import));
+        let policy = first_group_policy(&check(&import));
         assert!(policy.registration.gdoi.is_some(), "{names:?}");
         assert_eq!(policy.validate(), Ok(()));
-        let commands = routers.iter().flat_map(|it| [&it.over, &it.back]);
-        let mut all = import.yaml();
-        commands.for_each(|it| all.push_str(&it.text(None)));
+        let commands = routers.iter().flat_map(|it| [&it.migrate, &it.rollback]);
+        let mut all = import.to_yaml();
+        commands.for_each(|it| all.push_str(&it.render(None)));
         for secret in ["n0tInTheResult", "s3cr3t", "key cisco"] {
             assert!(!all.contains(secret), "{names:?}: {all}");
         }
@@ -56,19 +60,19 @@ fn every_key_server_becomes_groups_that_admit_routers_and_that_the_validator_acc
 
 /// Set `UPDATE_EXPECTED` to regenerate the golden files, then review the diff.
 #[test]
-fn a_key_server_and_its_member_become_the_resources_and_commands_that_were_reviewed() {
+fn resources_and_router_scripts_match_golden_files() {
     let names = ["01-key-server-unicast.cfg", "03-member-fail-close.cfg"];
-    let (import, routers) = samples(&names).expect("a result");
-    let mut files = vec![("groups.yaml".to_owned(), import.yaml())];
+    let (import, routers) = import_samples(&names).expect("a result");
+    let mut files = vec![("groups.yaml".to_owned(), import.to_yaml())];
     for router in routers {
-        for (ending, commands) in [("cfg", router.over), ("back.cfg", router.back)] {
+        for (ending, commands) in [("cfg", router.migrate), ("back.cfg", router.rollback)] {
             let name = format!("{}.{ending}", router.name);
-            files.push((name, commands.text(None).to_string()));
+            files.push((name, commands.render(None).to_string()));
         }
     }
     assert_eq!(files.len(), 5);
     for (name, text) in files {
-        let path = directory().join("expected/routers").join(name);
+        let path = fixtures_directory().join("expected/routers").join(name);
         if std::env::var_os("UPDATE_EXPECTED").is_some() {
             std::fs::write(&path, &text).expect("the file can be written");
         }
@@ -78,30 +82,40 @@ fn a_key_server_and_its_member_become_the_resources_and_commands_that_were_revie
 }
 
 #[test]
-fn the_way_back_undoes_the_way_over() {
+fn rollback_script_undoes_migration_script() {
     let (server, member) = (
-        read("01-key-server-unicast.cfg"),
-        read("03-member-fail-close.cfg"),
+        read_sample("01-key-server-unicast.cfg"),
+        read_sample("03-member-fail-close.cfg"),
     );
     let member = member.replace("10.0.6.2\n", "10.0.6.2\n client rekey hash sha\n");
-    let (_, routers) = moved(&server, &member);
-    let (over, back) = (routers[0].over.text(None), routers[0].back.text(None));
+    let (_, routers) = import_pair(&server, &member);
+    let (migrate, rollback) = (
+        routers[0].migrate.render(None),
+        routers[0].rollback.render(None),
+    );
     // Use the importer to apply the scripts, since it interprets commands as a router does.
     let after = |commands: &str| {
         let text = format!("{member}{commands}");
         let sources = [("ks", &server), ("gm", &text)].map(|(name, text)| Source { name, text });
-        let commands = moved(&server, &text).1[0].over.text(None).to_string();
+        let commands = import_pair(&server, &text).1[0]
+            .migrate
+            .render(None)
+            .to_string();
         (load(&cisco_ios::convert(&sources)).members, commands)
     };
-    assert!(over.contains(" no client rekey hash sha\n"), "{}", *over);
-    assert_ne!(after(&over), after(""));
-    assert_eq!(after(&format!("{}{}", *over, *back)), after(""));
+    assert!(
+        migrate.contains(" no client rekey hash sha\n"),
+        "{}",
+        *migrate
+    );
+    assert_ne!(after(&migrate), after(""));
+    assert_eq!(after(&format!("{}{}", *migrate, *rollback)), after(""));
 }
 
 #[test]
 fn a_router_gets_a_key_for_the_address_that_it_registers_from() {
     let loopback = "interface Loopback0\n ip address 10.9.0.1 255.255.255.255\n ip address 10.9.0.2 255.255.255.255 secondary\n";
-    for (more, expected) in [
+    for (extra_config, expected) in [
         ("", &["10.1.0.1"][..]),
         ("crypto map M local-address Lo0\n", &["10.9.0.1"]),
         (
@@ -114,33 +128,41 @@ fn a_router_gets_a_key_for_the_address_that_it_registers_from() {
         ),
         ("interface Gi0/0\n ip address dhcp\n", &[]),
     ] {
-        let (import, routers) = moved(&key_server(ALL), &format!("{MEMBER}{loopback}{more}"));
+        let (import, routers) = import_pair(
+            &key_server_config(PERMIT_ALL_SITES),
+            &format!("{MEMBER_CONFIG}{loopback}{extra_config}"),
+        );
         let found = routers[0].addresses.iter().map(ToString::to_string);
-        assert_eq!(Vec::from_iter(found), expected, "{more}");
-        let warned = says(&import, Weight::Lost, "no fixed address");
-        assert_eq!(warned, expected.is_empty(), "{more}");
+        assert_eq!(Vec::from_iter(found), expected, "{extra_config}");
+        let warned = has_note(&import, Severity::Lost, "no fixed address");
+        assert_eq!(warned, expected.is_empty(), "{extra_config}");
     }
 }
 
 #[test]
-fn peers_with_a_key_of_their_own_are_routers_unless_they_are_key_servers() {
+fn peers_with_host_keys_are_routers_unless_they_are_key_servers() {
     let keys = "crypto isakmp key address address 10.1.0.1\ncrypto isakmp key 6 x address 10.2.0.1 255.255.255.255 no-xauth\n\
         crypto isakmp key x address 10.3.0.0 255.255.0.0\ncrypto isakmp key x address 0.0.0.0\ncrypto isakmp key x address 10.0.0.2\n";
     let text = format!(
         "{keys}{}  redundancy\n   peer address ipv4 10.0.0.2\n",
-        key_server(ALL)
+        key_server_config(PERMIT_ALL_SITES)
     );
-    let names = Vec::from_iter(moved(&text, MEMBER).1.into_iter().map(|it| it.name));
+    let names = Vec::from_iter(
+        import_pair(&text, MEMBER_CONFIG)
+            .1
+            .into_iter()
+            .map(|it| it.name),
+    );
     assert_eq!(names, ["r", "router-10-2-0-1"]);
 }
 
 #[test]
-fn what_a_router_has_decides_what_it_is_told() {
+fn migration_script_depends_on_existing_configuration() {
     let policy =
         "crypto isakmp policy 848\n encr aes 256\n hash sha256\n authentication pre-share\n";
     let strong = format!("{policy} group 19\n");
     let numbered = "crypto isakmp policy 848\n";
-    for (more, words, told) in [
+    for (extra_config, fragment, expected) in [
         ("", "crypto map M gdoi fail-close\n match address", true),
         ("crypto map M gdoi fail-close\n", " activate\n", true),
         (
@@ -168,24 +190,33 @@ fn what_a_router_has_decides_what_it_is_told() {
             true,
         ),
     ] {
-        let (_, routers) = moved(&key_server(ALL), &format!("{MEMBER}{more}"));
-        let over = routers[0].over.text(Some("k"));
-        assert_eq!(over.contains(words), told, "{more}{}", *over);
+        let (_, routers) = import_pair(
+            &key_server_config(PERMIT_ALL_SITES),
+            &format!("{MEMBER_CONFIG}{extra_config}"),
+        );
+        let migrate = routers[0].migrate.render(Some("k"));
+        assert_eq!(
+            migrate.contains(fragment),
+            expected,
+            "{extra_config}{}",
+            *migrate
+        );
     }
 }
 
 #[test]
-fn there_is_no_result_that_would_protect_less() {
+fn import_fails_instead_of_weakening_protection() {
     let sites = (0..120).map(|site| {
         format!(
             "access-list 101 permit ip 10.{}.0.0 0.0.255.255 any\n",
             2 * site
         )
     });
-    let server = |more: &str| format!("{}{more}", key_server(ALL));
-    for (text, words) in [
+    let server =
+        |extra_config: &str| format!("{}{extra_config}", key_server_config(PERMIT_ALL_SITES));
+    for (text, fragment) in [
         (
-            key_server(&String::from_iter(sites)),
+            key_server_config(&String::from_iter(sites)),
             "needs 120 security associations",
         ),
         (
@@ -193,7 +224,7 @@ fn there_is_no_result_that_would_protect_less() {
             "no access list `GONE`",
         ),
         (
-            key_server("access-list 101 deny ip any any\n"),
+            key_server_config("access-list 101 deny ip any any\n"),
             "encrypts nothing",
         ),
         (
@@ -208,20 +239,27 @@ fn there_is_no_result_that_would_protect_less() {
             server("  address ipv4 192.0.2.11\n"),
             "is an old key server",
         ),
-        (MEMBER.to_owned(), "contains no key server"),
+        (MEMBER_CONFIG.to_owned(), "contains no key server"),
     ] {
-        let obstacles = for_routers(&[("x", &text)], &[]).expect_err(words);
-        assert!(obstacles[0].message.contains(words), "{obstacles:#?}");
+        let blockers = import_for_routers(&[("x", &text)], &[]).expect_err(fragment);
+        assert!(blockers[0].message.contains(fragment), "{blockers:#?}");
     }
-    let twice = [("ks", &*server("")), ("a", MEMBER), ("b", MEMBER)];
-    let obstacles = for_routers(&twice, &[]).expect_err("two routers share an address");
-    assert!(obstacles[0].message.contains("another router"));
+    let twice = [
+        ("ks", &*server("")),
+        ("a", MEMBER_CONFIG),
+        ("b", MEMBER_CONFIG),
+    ];
+    let blockers = import_for_routers(&twice, &[]).expect_err("two routers share an address");
+    assert!(blockers[0].message.contains("another router"));
 }
 
 #[test]
-fn authorization_by_name_becomes_one_by_the_addresses_of_the_routers() {
-    let text = format!("{}  authorization identity BRANCHES\n", key_server(ALL));
-    let policy = policy_of(&accepted(&moved(&text, MEMBER).0));
+fn identity_authorization_becomes_address_authorization() {
+    let text = format!(
+        "{}  authorization identity BRANCHES\n",
+        key_server_config(PERMIT_ALL_SITES)
+    );
+    let policy = first_group_policy(&assert_valid(&import_pair(&text, MEMBER_CONFIG).0));
     let addresses = policy
         .authorization
         .addresses
@@ -231,34 +269,34 @@ fn authorization_by_name_becomes_one_by_the_addresses_of_the_routers() {
 }
 
 #[test]
-fn an_exemption_of_one_group_takes_nothing_from_another_one() {
+fn exemption_in_one_group_does_not_bypass_another_group() {
     let server = format!(
         "{}crypto gdoi group H\n identity number 8\n server local\n  sa ipsec 1\n   match address ipv4 102\naccess-list 102 permit gre any any\n",
-        key_server(&format!(
-            "access-list 101 deny gre any any\naccess-list 101 deny ospf any any\n{ALL}"
+        key_server_config(&format!(
+            "access-list 101 deny gre any any\naccess-list 101 deny ospf any any\n{PERMIT_ALL_SITES}"
         ))
     );
     let member = format!(
-        "{MEMBER}crypto gdoi group H\n identity number 8\ncrypto map M 20 gdoi\n set group H\n"
+        "{MEMBER_CONFIG}crypto gdoi group H\n identity number 8\ncrypto map M 20 gdoi\n set group H\n"
     );
-    let (import, routers) = moved(&server, &member);
-    assert_eq!(accepted(&import).members[0].spec.bypass.len(), 1);
-    assert!(says(
+    let (import, routers) = import_pair(&server, &member);
+    assert_eq!(assert_valid(&import).members[0].spec.bypass.len(), 1);
+    assert!(has_note(
         &import,
-        Weight::Lost,
+        Severity::Lost,
         "another group encrypts part of this traffic"
     ));
-    let over = routers[0].over.text(None);
-    let (fail_close, _) = over.split_once(" activate").expect("fail-close");
+    let migrate = routers[0].migrate.render(None);
+    let (fail_close, _) = migrate.split_once(" activate").expect("fail-close");
     assert!(fail_close.contains("deny ospf") && !fail_close.contains("deny gre"));
 }
 
 #[test]
-fn short_lifetimes_leave_room_for_a_rekey_without_keys_in_advance() {
+fn lead_time_fits_short_lifetime_without_prestaged_keys() {
     let text = format!(
         "crypto ipsec profile P\n set security-association lifetime seconds 120\n{}   profile P\n",
-        key_server(ALL)
+        key_server_config(PERMIT_ALL_SITES)
     );
-    let policy = policy_of(&accepted(&moved(&text, MEMBER).0));
+    let policy = first_group_policy(&assert_valid(&import_pair(&text, MEMBER_CONFIG).0));
     assert_eq!(policy.rekey.lead_time_seconds, 50);
 }

@@ -5,19 +5,19 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use super::support::directory;
-use crate::command_line::{PLUGIN, finish};
+use super::support::fixtures_directory;
+use crate::command_line::{PLUGIN, run_to_completion};
 
 /// Imports a sample configuration with `home` as the working directory.
 fn import(home: &Path, sample: &str, flags: &str) -> (i32, String, String) {
     let mut command = Command::new(PLUGIN);
     command.current_dir(home).args(["import", "cisco-ios"]);
-    command.arg(directory().join("configurations").join(sample));
-    finish(command.args(flags.split(' ')))
+    command.arg(fixtures_directory().join("configurations").join(sample));
+    run_to_completion(command.args(flags.split(' ')))
 }
 
 #[test]
-fn each_router_gets_a_key_of_its_own_in_private_files_that_are_never_replaced() {
+fn router_keys_are_unique_private_and_never_overwritten() {
     let home = tempfile::tempdir().expect("a directory");
     let flags = "--keep-routers out --key-server 192.0.2.10 --router 10.1.0.1,10.2.0.1";
     let (code, resources, notes) = import(home.path(), "01-key-server-unicast.cfg", flags);
@@ -59,7 +59,7 @@ fn each_router_gets_a_key_of_its_own_in_private_files_that_are_never_replaced() 
 #[test]
 fn wrong_flags_and_files_write_nothing() {
     let home = tempfile::tempdir().expect("a directory");
-    for (flags, words) in [
+    for (flags, fragment) in [
         ("--keep-routers out", "--key-server"),
         ("--key-server 192.0.2.10", "--keep-routers"),
         ("--router 10.1.0.1", "--keep-routers"),
@@ -75,7 +75,7 @@ fn wrong_flags_and_files_write_nothing() {
     ] {
         let (code, resources, error) = import(home.path(), "01-key-server-unicast.cfg", flags);
         assert_eq!((code, resources.as_str()), (2, ""), "{flags}");
-        assert!(error.contains(words), "{flags}: {error}");
+        assert!(error.contains(fragment), "{flags}: {error}");
         assert!(!home.path().join("out").exists());
     }
 }

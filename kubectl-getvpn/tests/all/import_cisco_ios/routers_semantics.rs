@@ -10,11 +10,11 @@ use operator_core::expand::covers;
 use operator_core::flow;
 use proptest::prelude::*;
 
-use super::semantics::{entry, key_server, packet, permitted};
-use super::support::{accepted, encrypts, for_routers, policy_of};
+use super::semantics::{arbitrary_entry, is_permitted, key_server_config, packet};
+use super::support::{assert_valid, encrypts, first_group_policy, import_for_routers};
 
 /// Parses an ACL entry from a generated script, independently of the importer's parser.
-fn parsed(line: &str) -> Rule {
+fn parse_acl_entry(line: &str) -> Rule {
     let mut words = line.split_whitespace().peekable();
     let action = match words.next() {
         Some("permit") => Action::Permit,
@@ -56,15 +56,18 @@ fn parsed(line: &str) -> Rule {
 }
 
 /// Returns the action of the first entry that matches `packet` in the script's ACL named `list`.
-fn verdict(commands: &str, list: &str, packet: &Rule) -> Option<Action> {
+fn acl_action(commands: &str, list: &str, packet: &Rule) -> Option<Action> {
     let (_, rest) = commands.split_once(&format!("ip access-list extended {list}\n"))?;
-    let mut entries = rest.lines().take_while(|line| *line != " exit").map(parsed);
+    let mut entries = rest
+        .lines()
+        .take_while(|line| *line != " exit")
+        .map(parse_acl_entry);
     Some(entries.find(|entry| covers(entry, packet))?.action)
 }
 
 /// Converts a bypass flow to a rule that matches the packets a member sends unencrypted.
-fn sent(bypass: &Flow) -> Rule {
-    let entry = flow::entry(bypass).expect("a flow");
+fn outbound_rule(bypass: &Flow) -> Rule {
+    let entry = flow::to_config_entry(bypass).expect("a flow");
     Rule {
         name: String::new(),
         action: Action::Deny,
@@ -73,8 +76,8 @@ fn sent(bypass: &Flow) -> Rule {
             .source
             .expect("source is set, or the flow would also match IPv6"),
         destination: entry.destination.expect("destination is set"),
-        source_ports: flow::ports(&bypass.source_ports).expect("ports"),
-        destination_ports: flow::ports(&bypass.destination_ports).expect("ports"),
+        source_ports: flow::parse_port_ranges(&bypass.source_ports).expect("ports"),
+        destination_ports: flow::parse_port_ranges(&bypass.destination_ports).expect("ports"),
     }
 }
 
@@ -82,66 +85,66 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn what_the_old_list_encrypts_stays_encrypted_and_more_is_not_without_a_note(
-        entries in prop::collection::vec(entry(), 1..12),
+    fn encryption_is_preserved_and_only_widened_with_a_note(
+        entries in prop::collection::vec(arbitrary_entry(), 1..12),
         packets in prop::collection::vec(
             (prop::sample::select(vec![6_u8, 17, 89, 1]), any::<[u8; 4]>(), 0_u16..20, 0_u16..20), 200),
     ) {
         let lines = entries.iter().map(|entry| format!("access-list 101 {}\n", entry.text()));
-        let text = key_server(&String::from_iter(lines));
-        let (import, routers) = match for_routers(&[("x", &text)], &[]) {
+        let text = key_server_config(&String::from_iter(lines));
+        let (import, routers) = match import_for_routers(&[("x", &text)], &[]) {
             Ok(result) => result,
-            Err(obstacles) => {
-                prop_assert!(obstacles[0].message.contains("encrypts nothing"), "{:?}", obstacles);
+            Err(blockers) => {
+                prop_assert!(blockers[0].message.contains("encrypts nothing"), "{:?}", blockers);
                 return Ok(());
             }
         };
-        let manifests = accepted(&import);
-        let policy = policy_of(&manifests);
-        let bypass = Vec::from_iter(manifests.members[0].spec.bypass.iter().map(sent));
-        let commands = routers[0].over.text(None);
+        let manifests = assert_valid(&import);
+        let policy = first_group_policy(&manifests);
+        let bypass = Vec::from_iter(manifests.members[0].spec.bypass.iter().map(outbound_rule));
+        let commands = routers[0].migrate.render(None);
         let mut notes = import.notes.iter().map(|note| &note.message);
-        let more = notes.any(|it| it.contains("encrypted too") || it.contains("is encrypted where later entries"));
+        let widened = notes.any(|it| it.contains("encrypted too") || it.contains("is encrypted where later entries"));
         for (protocol, hosts, from, to) in packets {
             let [a, b, c, d] = hosts.map(|it| it % 4);
             let packet = packet(protocol, [10, a, 0, b], (from, to), [10, c, 0, d]);
             let by_group = encrypts(&policy, &packet);
-            let by_router = by_group && verdict(&commands, "GETVPN-7-LOCAL", &packet).is_none();
-            let held_back = verdict(&commands, "GETVPN-FAIL-CLOSE", &packet) == Some(Action::Permit);
+            let by_router = by_group && acl_action(&commands, "GETVPN-7-LOCAL", &packet).is_none();
+            let blocked = acl_action(&commands, "GETVPN-FAIL-CLOSE", &packet) == Some(Action::Permit);
             let by_gateway = by_group && !bypass.iter().any(|it| covers(it, &packet));
-            let shown = || format!("{packet:?}\n{text}\n{}\n{}", import.yaml(), *commands);
-            prop_assert_eq!([held_back, by_gateway], [by_router; 2], "{}", shown());
-            if permitted(&entries, &packet) {
-                prop_assert!(by_router, "{}", shown());
+            let context = || format!("{packet:?}\n{text}\n{}\n{}", import.to_yaml(), *commands);
+            prop_assert_eq!([blocked, by_gateway], [by_router; 2], "{}", context());
+            if is_permitted(&entries, &packet) {
+                prop_assert!(by_router, "{}", context());
             } else {
-                prop_assert!(!by_router || more, "{}", shown());
+                prop_assert!(!by_router || widened, "{}", context());
             }
         }
     }
 }
 
 #[test]
-fn an_entry_that_denies_does_not_overtake_one_that_permits() {
-    let text = key_server(
+fn deny_is_not_moved_ahead_of_overlapping_permit() {
+    let text = key_server_config(
         "access-list 101 permit tcp host 10.1.0.1 any eq 22\naccess-list 101 deny tcp any any eq 22\n\
          access-list 101 deny udp any any eq 53\naccess-list 101 permit ip any any\naccess-list 101 deny ip any any\n",
     );
-    let (import, routers) = for_routers(&[("x", &text)], &[]).expect("a result");
-    let commands = routers[0].over.text(None);
+    let (import, routers) = import_for_routers(&[("x", &text)], &[]).expect("a result");
+    let commands = routers[0].migrate.render(None);
     let local = |protocol, port| {
         let packet = packet(protocol, [10, 1, 0, 1], (9, port), [10, 2, 0, 1]);
-        verdict(&commands, "GETVPN-7-LOCAL", &packet)
+        acl_action(&commands, "GETVPN-7-LOCAL", &packet)
     };
     assert_eq!([local(6, 22), local(17, 53)], [None, Some(Action::Deny)]);
-    assert_eq!(accepted(&import).members[0].spec.bypass.len(), 1);
-    for (line, words) in [
+    assert_eq!(assert_valid(&import).members[0].spec.bypass.len(), 1);
+    for (line, fragment) in [
         (2, "is omitted"),
         (3, "no entry for the reverse direction"),
         (5, "not needed"),
     ] {
         let mut notes = import.notes.iter();
         assert!(
-            notes.any(|it| it.line == line && it.message.contains(words)),
+            notes.any(|it| it.line == line && it.message.contains(fragment)),
             "{line}"
         );
     }

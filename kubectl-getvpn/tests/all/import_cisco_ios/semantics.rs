@@ -7,12 +7,12 @@ use std::net::Ipv4Addr;
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::{AuthenticationMode, FailureMode};
 use ipnet::Ipv4Net;
-use kubectl_getvpn::import::cisco_ios::Weight;
+use kubectl_getvpn::import::cisco_ios::Severity;
 use proptest::prelude::*;
 
-use super::support::{accepted_text, encrypts, policy_of};
+use super::support::{encrypts, first_group_policy, import_and_validate};
 
-pub(super) fn key_server(list: &str) -> String {
+pub(super) fn key_server_config(list: &str) -> String {
     format!(
         "{list}crypto gdoi group G\n identity number 7\n server local\n  rekey transport unicast\n  sa ipsec 1\n   match address ipv4 101\n"
     )
@@ -24,7 +24,7 @@ pub(super) fn packet(
     ports: (u16, u16),
     destination: [u8; 4],
 ) -> Rule {
-    let host = |octets: [u8; 4]| Ipv4Net::from(Ipv4Addr::from(octets)).into();
+    let host = |bytes: [u8; 4]| Ipv4Net::from(Ipv4Addr::from(bytes)).into();
     let with_ports = matches!(protocol, 6 | 17);
     let range = |port: u16| {
         if with_ports {
@@ -46,7 +46,7 @@ pub(super) fn packet(
 
 /// Returns whether the first matching entry permits `packet`. This reference implementation is
 /// independent of the importer.
-pub(super) fn permitted(entries: &[Entry], packet: &Rule) -> bool {
+pub(super) fn is_permitted(entries: &[Entry], packet: &Rule) -> bool {
     let within = |(net, length): (u32, u8), host: &ipnet::IpNet| {
         let std::net::IpAddr::V4(host) = host.addr() else {
             return false;
@@ -54,7 +54,7 @@ pub(super) fn permitted(entries: &[Entry], packet: &Rule) -> bool {
         let shift = 32 - u32::from(length);
         u64::from(u32::from(host)) >> shift == u64::from(net) >> shift
     };
-    let fits = |entry: &&Entry| {
+    let is_match = |entry: &&Entry| {
         let port = packet
             .destination_ports
             .first()
@@ -73,7 +73,10 @@ pub(super) fn permitted(entries: &[Entry], packet: &Rule) -> bool {
                     (_, it) => (it..=it + 5).contains(&port),
                 })
     };
-    entries.iter().find(fits).is_some_and(|entry| entry.permit)
+    entries
+        .iter()
+        .find(is_match)
+        .is_some_and(|entry| entry.permit)
 }
 
 #[derive(Clone, Debug)]
@@ -116,7 +119,7 @@ impl Entry {
     }
 }
 
-pub(super) fn entry() -> impl Strategy<Value = Entry> {
+pub(super) fn arbitrary_entry() -> impl Strategy<Value = Entry> {
     let end = || {
         (
             0_u8..4,
@@ -145,38 +148,38 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn nothing_that_a_list_encrypts_goes_in_clear_without_a_note(
-        entries in prop::collection::vec(entry(), 1..50),
+    fn encrypted_traffic_stays_encrypted_unless_noted(
+        entries in prop::collection::vec(arbitrary_entry(), 1..50),
         // Rotates the input lines, to check that sequence numbers determine the order.
-        turn in 0_usize..50,
+        rotation in 0_usize..50,
         packets in prop::collection::vec(
             (prop::sample::select(vec![6_u8, 17, 89, 1]), 0_u8..4, 0_u8..4, 0_u8..4, 0_u8..4, 0_u16..20), 60),
     ) {
         let mut lines: Vec<String> = (1..).zip(&entries).map(|(number, entry)| format!(" {number} {}\n", entry.text())).collect();
-        let turn = turn % lines.len();
-        lines.rotate_left(turn);
-        let text = key_server(&format!("ip access-list extended 101\n{}", lines.concat()));
+        let rotation = rotation % lines.len();
+        lines.rotate_left(rotation);
+        let text = key_server_config(&format!("ip access-list extended 101\n{}", lines.concat()));
         if !entries.iter().any(|entry| entry.permit) {
             return Ok(());
         }
         let import = kubectl_getvpn::import::cisco_ios::convert(&[kubectl_getvpn::import::cisco_ios::Source { name: "x", text: &text }]);
-        if import.notes.iter().any(|note| note.weight == Weight::Lost && note.message.contains("encrypt") && !note.message.contains("profile")
+        if import.notes.iter().any(|note| note.severity == Severity::Lost && note.message.contains("encrypt") && !note.message.contains("profile")
             || note.message.contains("would reject")) {
             return Ok(());
         }
-        let policy = policy_of(&super::support::load(&import));
+        let policy = first_group_policy(&super::support::load(&import));
         for (protocol, a, b, c, d, port) in packets {
             let packet = packet(protocol, [10, a, 0, b], (1, port), [10, c, 0, d]);
             prop_assert_eq!(
-                encrypts(&policy, &packet), permitted(&entries, &packet),
-                "{:?}\n{}\n{}", packet, text, import.yaml()
+                encrypts(&policy, &packet), is_permitted(&entries, &packet),
+                "{:?}\n{}\n{}", packet, text, import.to_yaml()
             );
         }
     }
 }
 
 #[test]
-fn as_many_denies_as_there_are_stay_in_front_of_what_permits() {
+fn any_number_of_denies_stays_ahead_of_the_permit() {
     for pairs in [31, 32, 200] {
         let mut list = String::new();
         for host in 0..pairs {
@@ -184,8 +187,8 @@ fn as_many_denies_as_there_are_stay_in_front_of_what_permits() {
             let _ = writeln!(list, "access-list 101 deny ip any host 10.1.0.{host}");
         }
         list += "access-list 101 permit ip 10.0.0.0 0.255.255.255 10.0.0.0 0.255.255.255\n";
-        let (_, manifests) = accepted_text(&key_server(&list));
-        let policy = policy_of(&manifests);
+        let (_, manifests) = import_and_validate(&key_server_config(&list));
+        let policy = first_group_policy(&manifests);
         for host in 0..=pairs {
             let packet = packet(1, [10, 1, 0, host], (0, 0), [10, 9, 9, 9]);
             assert_eq!(
@@ -198,7 +201,7 @@ fn as_many_denies_as_there_are_stay_in_front_of_what_permits() {
 }
 
 #[test]
-fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
+fn long_acl_is_aggregated_or_reports_omitted_lines() {
     let list = |step: u8| -> String {
         (0..120_u8)
             .map(|site| {
@@ -209,8 +212,8 @@ fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
             })
             .collect()
     };
-    let (import, manifests) = accepted_text(&key_server(&list(1)));
-    let policy = policy_of(&manifests);
+    let (import, manifests) = import_and_validate(&key_server_config(&list(1)));
+    let policy = first_group_policy(&manifests);
     assert!((0..120).all(|site| encrypts(
         &policy,
         &packet(1, [10, site, 0, 1], (0, 0), [10, 200, 0, 1])
@@ -226,7 +229,7 @@ fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
             .all(|note| !note.message.contains("are omitted, and"))
     );
     // Non-adjacent site prefixes cannot be aggregated.
-    let (import, _) = accepted_text(&key_server(&list(2)));
+    let (import, _) = import_and_validate(&key_server_config(&list(2)));
     let missing = "20 access list lines of `sa ipsec 1`, from line 101 on, are omitted";
     assert!(
         import
@@ -239,7 +242,7 @@ fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
 }
 
 #[test]
-fn an_entry_that_cannot_be_read_encrypts_more_and_says_so() {
+fn unparsable_permit_is_widened_with_a_note() {
     for (entry, source, destination) in [
         (
             "permit ip 10.1.0.0 0.0.255.255 10.2.0.0",
@@ -267,17 +270,18 @@ fn an_entry_that_cannot_be_read_encrypts_more_and_says_so() {
             [10, 2, 7, 7],
         ),
     ] {
-        let (import, manifests) = accepted_text(&key_server(&format!("access-list 101 {entry}\n")));
+        let (import, manifests) =
+            import_and_validate(&key_server_config(&format!("access-list 101 {entry}\n")));
         assert!(
             encrypts(
-                &policy_of(&manifests),
+                &first_group_policy(&manifests),
                 &packet(6, source, (9, 9), destination)
             ),
             "{entry}"
         );
         assert!(
             import.notes.iter().any(|note| note.line == 1
-                && note.weight == Weight::Changed
+                && note.severity == Severity::Changed
                 && note.message.contains("the rest of the entry are encrypted")),
             "{entry}: {:#?}",
             import.notes
@@ -286,14 +290,14 @@ fn an_entry_that_cannot_be_read_encrypts_more_and_says_so() {
 }
 
 #[test]
-fn object_groups_stand_for_their_networks_and_services() {
-    let text = key_server(
+fn object_groups_expand_to_networks_and_services() {
+    let text = key_server_config(
         "object-group network DC\n host 10.7.7.7\n 10.8.0.0 255.255.0.0\n group-object MORE\nobject-group network MORE\n range 10.9.0.1 10.9.0.4\n\
          object-group service WEB\n tcp eq 443\n udp source gt 5 range 8080 8090\nip access-list extended 101\n\
          \x20permit object-group WEB object-group DC any\n",
     );
-    let (_, manifests) = accepted_text(&text);
-    let policy = policy_of(&manifests);
+    let (_, manifests) = import_and_validate(&text);
+    let policy = first_group_policy(&manifests);
     for (protocol, ports, from, expected) in [
         (6, (1, 443), [10, 7, 7, 7], true),
         (6, (1, 443), [10, 9, 0, 4], true),
@@ -308,9 +312,9 @@ fn object_groups_stand_for_their_networks_and_services() {
 }
 
 #[test]
-fn a_permit_between_unknown_object_groups_stays_in_the_ip_version_of_its_list() {
+fn permit_with_unknown_object_groups_keeps_its_ip_version() {
     let list = "ipv6 access-list SIX\n permit ipv6 object-group FROM object-group TO\n";
-    let text = key_server(list)
+    let text = key_server_config(list)
         .replace("group G", "group ipv6 G")
         .replace("ipv4 101", "ipv6 SIX");
     let packet = Rule {
@@ -318,11 +322,14 @@ fn a_permit_between_unknown_object_groups_stays_in_the_ip_version_of_its_list() 
         destination: "2001:db8::2/128".parse().expect("a host"),
         ..packet(6, [0; 4], (9, 9), [0; 4])
     };
-    assert!(encrypts(&policy_of(&accepted_text(&text).1), &packet));
+    assert!(encrypts(
+        &first_group_policy(&import_and_validate(&text).1),
+        &packet
+    ));
 }
 
 #[test]
-fn an_object_group_that_is_held_in_many_ways_is_read_once() {
+fn shared_nested_object_group_is_expanded_once() {
     // There are 30^6 reference paths to the innermost host.
     let mut text = String::new();
     for (level, index) in (0..7).flat_map(|level| (0..30).map(move |index| (level, index))) {
@@ -337,7 +344,7 @@ fn an_object_group_that_is_held_in_many_ways_is_read_once() {
         }
     }
     text.push_str("access-list 101 permit ip object-group G0-0 any\n");
-    let policy = policy_of(&accepted_text(&key_server(&text)).1);
+    let policy = first_group_policy(&import_and_validate(&key_server_config(&text)).1);
     for (host, expected) in [(6, true), (7, false)] {
         let packet = packet(6, [10, 7, 7, host], (9, 9), [10, 1, 1, 1]);
         assert_eq!(encrypts(&policy, &packet), expected);
@@ -345,7 +352,7 @@ fn an_object_group_that_is_held_in_many_ways_is_read_once() {
 }
 
 #[test]
-fn the_profile_that_gikev2_names_decides_how_members_prove_themselves() {
+fn gikev2_profile_determines_member_authentication() {
     for (remote, mode) in [
         ("pre-share key s3cr3t", AuthenticationMode::PreSharedKey),
         ("rsa-sig", AuthenticationMode::Certificate),
@@ -359,10 +366,10 @@ fn the_profile_that_gikev2_names_decides_how_members_prove_themselves() {
         };
         let text = format!(
             "crypto isakmp policy 5\n authentication {isakmp}\ncrypto ikev2 profile MEMBERS\n authentication remote {remote}\n{}",
-            key_server("access-list 101 permit ip any any\n")
+            key_server_config("access-list 101 permit ip any any\n")
                 .replace("  sa ipsec", "  gikev2 MEMBERS\n  sa ipsec")
         );
-        let (_, manifests) = accepted_text(&text);
+        let (_, manifests) = import_and_validate(&text);
         assert_eq!(
             manifests.groups[0].spec.authentication.mode, mode,
             "{remote}"
@@ -371,24 +378,24 @@ fn the_profile_that_gikev2_names_decides_how_members_prove_themselves() {
 }
 
 #[test]
-fn a_default_lifetime_that_nothing_uses_does_not_lengthen_that_of_the_key_encryption_key() {
+fn unused_default_lifetime_does_not_extend_kek_lifetime() {
     let text = format!(
         "crypto ipsec profile P\n set security-association lifetime seconds 600\n{}",
-        key_server("access-list 101 permit ip any any\n").replace(
+        key_server_config("access-list 101 permit ip any any\n").replace(
             "  sa ipsec 1\n",
             "  rekey lifetime seconds 900\n  sa ipsec 1\n   profile P\n"
         )
     );
-    let (_, manifests) = accepted_text(&text);
+    let (_, manifests) = import_and_validate(&text);
     assert_eq!(manifests.groups[0].spec.rekey.kek_lifetime_seconds, 900);
 }
 
 #[test]
-fn a_crypto_map_is_found_on_an_interface_whatever_stands_in_front_of_it() {
+fn finds_interface_crypto_map_after_unrelated_commands() {
     let text = "crypto gdoi group G\nidentity number 7\nserver address ipv4 10.9.0.1\ncrypto map M 10 gdoi\nset group G\n\
         crypto map M 10\nmatch address 110\ncrypto map M gdoi fail-close\nactivate\naccess-list 110 deny tcp any any eq 22\n\
         int gi0/0\nencapsulation dot1Q 12\nservice-policy output SHAPE\nip nat outside\nmpls ip\ncrypto map M\nrouter ospf 1\n";
-    let (_, manifests) = accepted_text(text);
+    let (_, manifests) = import_and_validate(text);
     let member = &manifests.members[0].spec;
     assert_eq!(
         (member.bypass.len(), member.failure_mode),
@@ -397,15 +404,15 @@ fn a_crypto_map_is_found_on_an_interface_whatever_stands_in_front_of_it() {
 }
 
 #[test]
-fn commands_outside_of_their_mode_are_not_lost_in_silence() {
-    let (import, _) = accepted_text(&format!(
+fn misplaced_commands_are_reported() {
+    let (import, _) = import_and_validate(&format!(
         "{}exit\nexit\nexit\nsa ipsec 2\nmatch address ipv4 101\n",
-        key_server("access-list 101 permit ip any any\n")
+        key_server_config("access-list 101 permit ip any any\n")
     ));
     for line in [8, 9] {
         assert!(
             import.notes.iter().any(|note| note.line >= line
-                && note.weight == Weight::Lost
+                && note.severity == Severity::Lost
                 && note.message.contains("outside its configuration mode")),
             "{:#?}",
             import.notes

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use crds::Manifests;
 use crds::policy::{Action, GroupPolicy, Rule};
-use kubectl_getvpn::import::cisco_ios::{self, Addresses, Import, Note, Router, Source, Weight};
+use kubectl_getvpn::import::cisco_ios::{
+    self, Import, MigrationAddresses, Note, Router, Severity, Source,
+};
 use operator_core::group::Reason;
 use operator_core::{namespace, policy};
 
@@ -33,18 +35,18 @@ pub(crate) const CASES: [&[&str]; 16] = [
     &["16-conditions.cfg"],
 ];
 
-pub(crate) fn directory() -> PathBuf {
+pub(crate) fn fixtures_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cisco_ios")
 }
 
-pub(crate) fn read(name: &str) -> String {
-    let path = directory().join("configurations").join(name);
+pub(crate) fn read_sample(name: &str) -> String {
+    let path = fixtures_directory().join("configurations").join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Imports the named sample configurations together.
 pub(crate) fn import(names: &[&str]) -> Import {
-    let texts: Vec<String> = names.iter().map(|name| read(name)).collect();
+    let texts: Vec<String> = names.iter().map(|name| read_sample(name)).collect();
     let sources: Vec<Source<'_>> = names
         .iter()
         .zip(&texts)
@@ -55,13 +57,13 @@ pub(crate) fn import(names: &[&str]) -> Import {
 
 /// Imports (name, text) pairs as `--keep-routers` does, with new key servers at 192.0.2.10
 /// and 192.0.2.11.
-pub(crate) fn for_routers(
+pub(crate) fn import_for_routers(
     files: &[(&str, &str)],
     routers: &[&str],
 ) -> Result<(Import, Vec<Router>), Vec<Note>> {
     let sources = files.iter().map(|(name, text)| Source { name, text });
     let parsed = |all: &[&str]| all.iter().map(|it| it.parse().expect("IPv4")).collect();
-    let addresses = Addresses {
+    let addresses = MigrationAddresses {
         key_servers: parsed(&["192.0.2.10", "192.0.2.11"]),
         routers: parsed(routers),
     };
@@ -69,9 +71,9 @@ pub(crate) fn for_routers(
 }
 
 /// Imports `text` and asserts that the API server and the operator would accept the result.
-pub(crate) fn accepted_text(text: &str) -> (Import, Manifests) {
+pub(crate) fn import_and_validate(text: &str) -> (Import, Manifests) {
     let import = cisco_ios::convert(&[Source { name: "x", text }]);
-    let manifests = accepted(&import);
+    let manifests = assert_valid(&import);
     (import, manifests)
 }
 
@@ -87,31 +89,31 @@ pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
 }
 
 /// Builds the key server policy of the first group in `manifests`.
-pub(crate) fn policy_of(manifests: &Manifests) -> GroupPolicy {
-    let judgement = namespace::validate(
+pub(crate) fn first_group_policy(manifests: &Manifests) -> GroupPolicy {
+    let validation = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    let judged = judgement.groups.first().expect("a group");
-    policy::build(judged.outcome.as_ref().expect("accepted")).expect("a policy")
+    let result = validation.groups.first().expect("a group");
+    policy::build(result.outcome.as_ref().expect("accepted")).expect("a policy")
 }
 
 pub(crate) fn load(import: &Import) -> Manifests {
-    let yaml = import.yaml();
+    let yaml = import.to_yaml();
     crds::load("result", &yaml).unwrap_or_else(|errors| panic!("{errors}\n{yaml}"))
 }
 
 /// Asserts that the import passes API server and operator validation and that every group's policy
 /// builds. Returns the manifests.
-pub(crate) fn accepted(import: &Import) -> Manifests {
+pub(crate) fn assert_valid(import: &Import) -> Manifests {
     let manifests = load(import);
-    let judgement = namespace::validate(
+    let validation = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    let refused: Vec<String> = judgement
+    let rejections: Vec<String> = validation
         .rejections()
         // Allow a missing group if only members were imported, because groups are defined in key
         // server configurations.
@@ -120,32 +122,43 @@ pub(crate) fn accepted(import: &Import) -> Manifests {
         })
         .map(ToString::to_string)
         .collect();
-    assert!(refused.is_empty(), "{refused:#?}\n{}", import.yaml());
-    for judged in &judgement.groups {
-        let validated = judged
+    assert!(
+        rejections.is_empty(),
+        "{rejections:#?}\n{}",
+        import.to_yaml()
+    );
+    for result in &validation.groups {
+        let validated = result
             .outcome
             .as_ref()
             .expect("rejections were checked above");
-        policy::build(validated).unwrap_or_else(|error| panic!("{error}\n{}", import.yaml()));
+        policy::build(validated).unwrap_or_else(|error| panic!("{error}\n{}", import.to_yaml()));
     }
     manifests
 }
 
 /// Returns whether there is a note with this `severity` that contains `fragment` and refers to a
 /// source line starting with `line`.
-pub(crate) fn noted(import: &Import, line: &str, weight: Weight, words: &str) -> bool {
+pub(crate) fn has_line_note(
+    import: &Import,
+    line: &str,
+    severity: Severity,
+    fragment: &str,
+) -> bool {
     import.notes.iter().any(|note| {
         // Skip notes that apply to a whole file.
         if note.line == 0 {
             return false;
         }
-        let text = read(&note.source);
-        let written = note
+        let text = read_sample(&note.source);
+        let source_line = note
             .line
             .checked_sub(1)
             .and_then(|index| text.lines().nth(index))
             .unwrap_or_default();
-        written.trim().starts_with(line) && note.weight == weight && note.message.contains(words)
+        source_line.trim().starts_with(line)
+            && note.severity == severity
+            && note.message.contains(fragment)
     })
 }
 
@@ -154,14 +167,14 @@ pub(crate) fn noted(import: &Import, line: &str, weight: Weight, words: &str) ->
 macro_rules! assert_noted {
     ($import:expr, $line:expr, $weight:ident, $words:expr) => {
         assert!(
-            $crate::import_cisco_ios::support::noted(
+            $crate::import_cisco_ios::support::has_line_note(
                 &$import,
                 $line,
-                kubectl_getvpn::import::cisco_ios::Weight::$weight,
+                kubectl_getvpn::import::cisco_ios::Severity::$weight,
                 $words
             ),
             "no {:?} about {:?} with {:?} in {:#?}",
-            kubectl_getvpn::import::cisco_ios::Weight::$weight,
+            kubectl_getvpn::import::cisco_ios::Severity::$weight,
             $line,
             $words,
             $import.notes

@@ -32,7 +32,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Allowance of pending join requests per stream, pooled across all streams. A join is pending
 /// until the operator sees its pod.
-const MAX_JOINS: usize = 4096;
+const MAX_PENDING_JOINS: usize = 4096;
 
 /// The authenticated peer of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,9 +48,9 @@ pub struct Topic {
     publisher: Publisher,
     streams: BTreeMap<u64, Subscriber>,
     /// The pods on the roster, by UID.
-    pods: HashMap<String, Entry>,
+    pods: HashMap<String, PodEntry>,
     /// The pods on the roster, grouped by namespace.
-    namespaces: BTreeMap<String, roster::Listed>,
+    namespaces: BTreeMap<String, roster::NamespaceRoster>,
     /// UIDs of pods with an unpublished migration step or address. The flag is true if the pod has
     /// a new address.
     changed: Vec<(String, bool)>,
@@ -69,7 +69,7 @@ pub struct Topic {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct PodEntry {
     namespace: String,
     name: String,
     is_terminating: bool,
@@ -79,9 +79,9 @@ struct Entry {
     /// The pod's addresses, merged from the API server and the node agent.
     addresses: Vec<IpAddr>,
     /// The pod addresses that the node agent reported.
-    claimed: Vec<IpAddr>,
+    agent_addresses: Vec<IpAddr>,
     /// Sequence number of the first feed message that contains the pod's addresses.
-    since: u64,
+    addresses_since: u64,
     /// ID of the stream over which the pod's member receives the feed.
     stream: Option<u64>,
     /// Sequence number of the last feed message that the pod's member applied on an earlier stream.
@@ -141,7 +141,7 @@ impl Topic {
     fn remove_streams(&mut self, matches: impl Fn(u64, &Subscriber) -> bool) {
         for (id, _) in self.streams.extract_if(.., |id, it| matches(*id, it)) {
             for entry in self.pods.values_mut().filter(|it| it.stream == Some(id)) {
-                entry.leave(&self.publisher);
+                entry.detach_stream(&self.publisher);
             }
             self.joins.retain(|(stream, _), _| *stream != id);
             self.reports.remove(&id);
@@ -162,14 +162,14 @@ impl Topic {
                 return true;
             }
             (Request::Join(join), Some(Subscriber::Agent { .. }))
-                if self.joins.len() < MAX_JOINS * self.streams.len() =>
+                if self.joins.len() < MAX_PENDING_JOINS * self.streams.len() =>
             {
                 self.joins.insert((id, join.pod.clone()), join);
                 return true;
             }
             (Request::Leave(uid), _) => {
                 if let Some(entry) = self.pods.get_mut(&uid).filter(|it| it.stream == Some(id)) {
-                    entry.leave(&self.publisher);
+                    entry.detach_stream(&self.publisher);
                 }
                 self.reports.get_mut(&id).and_then(|it| it.remove(&uid));
                 self.joins.remove(&(id, uid));
@@ -186,9 +186,9 @@ impl Topic {
     /// Publishes the changes in `cluster` to all subscribers. `participants` are the namespaces
     /// that participate in the group.
     pub fn publish(&mut self, cluster: &Cluster, participants: &BTreeSet<String>, now: Instant) {
-        let gone = self.update_roster(cluster, now);
+        let removed = self.update_roster(cluster, now);
         self.remove_streams(|_, subscriber| {
-            matches!(subscriber, Subscriber::Sidecar { uid, namespace } if gone.contains(uid) || !participants.contains(namespace))
+            matches!(subscriber, Subscriber::Sidecar { uid, namespace } if removed.contains(uid) || !participants.contains(namespace))
         });
 
         let members = self
@@ -199,7 +199,7 @@ impl Topic {
         let (mut items, mut ports) = cluster.items(members.collect(), participants);
         let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
         ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
-        if self.namespaces.values().any(|it| it.has_steps) {
+        if self.namespaces.values().any(|it| it.has_migrating_pods) {
             items.steps = self.steps();
         }
         let line = match self.publisher.items() {
@@ -219,7 +219,7 @@ impl Topic {
             if let Some(entry) = self.pods.get_mut(&uid) {
                 entry.step_since = self.publisher.sequence();
                 if has_new_address {
-                    entry.since = entry.step_since;
+                    entry.addresses_since = entry.step_since;
                 }
             }
         }
@@ -268,13 +268,13 @@ impl Topic {
             let Some((new, stream)) = pods.get(uid).and_then(|it| Some((it, it.stream?))) else {
                 return false;
             };
-            let is_awaited = slowest.is_some_and(|it| it < new.since);
+            let is_awaited = slowest.is_some_and(|it| it < new.addresses_since);
             if new.addresses.is_empty() || (now < barrier.due && is_awaited) {
                 return true;
             }
             let others = lagging
                 .iter()
-                .filter(|(applied, other, _)| *applied < new.since && *other != uid);
+                .filter(|(applied, other, _)| *applied < new.addresses_since && *other != uid);
             let mut behind: Vec<IpAddr> = others
                 .flat_map(|(.., addresses)| *addresses)
                 .copied()
@@ -302,7 +302,7 @@ impl Topic {
     }
 }
 
-impl Entry {
+impl PodEntry {
     /// Returns the sequence number of the last feed message that the pod's member is known to have
     /// applied.
     fn applied(&self, publisher: &Publisher) -> u64 {
@@ -310,7 +310,7 @@ impl Entry {
         self.applied.max(current.unwrap_or(0))
     }
 
-    fn leave(&mut self, publisher: &Publisher) {
+    fn detach_stream(&mut self, publisher: &Publisher) {
         (self.applied, self.stream) = (self.applied(publisher), None);
     }
 }

@@ -6,21 +6,21 @@ use crds::v1alpha1::{AuthenticationMode, CertificateIssuer, GetVpnGroup, GroupMe
 
 /// The GroupMember for which a certificate is requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct CertificateSubject {
     pub namespace: String,
     pub member: String,
 }
 
 /// The reason for denying a certificate request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct CsrDenial {
     /// A machine-readable CamelCase reason.
     pub reason: &'static str,
     /// A description of the problem and its remedy.
     pub message: String,
 }
 
-impl Refusal {
+impl CsrDenial {
     pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             reason,
@@ -29,12 +29,12 @@ impl Refusal {
     }
 }
 
-impl Wanted {
+impl CertificateSubject {
     /// Parses a member identity into a GroupMember's name and namespace.
     ///
     /// # Errors
     /// Returns [`CsrDenial`] if `identity` does not have the form of a GroupMember identity.
-    pub fn of(identity: &str) -> Result<Self, Refusal> {
+    pub fn from_identity(identity: &str) -> Result<Self, CsrDenial> {
         let mut labels = identity.split('.');
         if let (Some(member), Some(namespace)) = (labels.next(), labels.next())
             && !member.is_empty()
@@ -50,7 +50,7 @@ impl Wanted {
             "`{identity}` is not a GroupMember identity; request `{}`",
             pod::identity("GROUPMEMBER", "NAMESPACE")
         );
-        Err(Refusal::new("UnknownName", message))
+        Err(CsrDenial::new("UnknownName", message))
     }
 
     /// Returns the member identity, which is the only name in the certificate.
@@ -61,7 +61,7 @@ impl Wanted {
 
 /// The inputs for authorizing a certificate request.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct CsrInputs<'a> {
     /// The requesting user, as recorded by the API server.
     pub user: &'a str,
     /// Whether RBAC allows the user to request certificates for the GroupMember.
@@ -73,7 +73,7 @@ pub struct Facts<'a> {
     /// The group that the GroupMember references, if it exists.
     pub group: Option<&'a GetVpnGroup>,
     /// Whether a member pod has the same name as the GroupMember, and therefore the same identity.
-    pub pod_has_name: bool,
+    pub name_used_by_pod: bool,
 }
 
 /// Authorizes a certificate request and returns the group whose CA must sign the certificate.
@@ -81,58 +81,61 @@ pub struct Facts<'a> {
 /// # Errors
 /// Returns a [`CsrDenial`]. Permissions are checked first, so an unauthorized user cannot learn
 /// which objects exist.
-pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, Refusal> {
-    let Wanted { namespace, member } = wanted;
-    if !facts.allowed {
+pub fn authorize<'a>(
+    subject: &CertificateSubject,
+    inputs: &CsrInputs<'a>,
+) -> Result<&'a GetVpnGroup, CsrDenial> {
+    let CertificateSubject { namespace, member } = subject;
+    if !inputs.allowed {
         let message = format!(
             "`{}` may not `create` {RESOURCE}/{SUBRESOURCE} of `{member}` in namespace `{namespace}`; a Role has to allow it",
-            facts.user
+            inputs.user
         );
-        return Err(Refusal::new("NotAllowed", message));
+        return Err(CsrDenial::new("NotAllowed", message));
     }
     let unknown = |usage: &&String| !USAGES.contains(&usage.as_str());
-    if let Some(usage) = facts.usages.iter().find(unknown) {
+    if let Some(usage) = inputs.usages.iter().find(unknown) {
         let message = format!("member certificates do not support the usage `{usage}`");
-        return Err(Refusal::new("UnknownUsage", message));
+        return Err(CsrDenial::new("UnknownUsage", message));
     }
-    let Some(object) = facts.member else {
+    let Some(object) = inputs.member else {
         let message = format!("there is no GroupMember `{member}` in namespace `{namespace}`");
-        return Err(Refusal::new("NoGroupMember", message));
+        return Err(CsrDenial::new("NoGroupMember", message));
     };
     if object.spec.pod_selector.is_some() {
         let message = format!(
             "GroupMember `{member}` selects pods, which get certificates automatically; create a GroupMember without `podSelector`"
         );
-        return Err(Refusal::new("SelectsPods", message));
+        return Err(CsrDenial::new("SelectsPods", message));
     }
-    if facts.pod_has_name {
+    if inputs.name_used_by_pod {
         let message = format!(
             "member pod `{member}` already uses this identity; give the GroupMember a different name"
         );
-        return Err(Refusal::new("NameInUse", message));
+        return Err(CsrDenial::new("NameInUse", message));
     }
-    if crate::sharing::is_foreign(object) {
+    if crate::sharing::is_cross_namespace(object) {
         let message = format!(
             "GroupMember `{member}` references a group in another namespace; create the GroupMember of a gateway or VM in the group's namespace"
         );
-        return Err(Refusal::new("OtherNamespace", message));
+        return Err(CsrDenial::new("OtherNamespace", message));
     }
     let name = &object.spec.group_ref.name;
-    let Some(group) = facts.group else {
+    let Some(group) = inputs.group else {
         let message = format!("there is no GetVpnGroup `{name}` in namespace `{namespace}`");
-        return Err(Refusal::new("NoGroup", message));
+        return Err(CsrDenial::new("NoGroup", message));
     };
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.clone().unwrap_or_default();
     if authentication.mode != AuthenticationMode::Certificate {
         let message = format!("members of group `{name}` use pre-shared keys, not certificates");
-        return Err(Refusal::new("NoCertificates", message));
+        return Err(CsrDenial::new("NoCertificates", message));
     }
     if source.issuer != CertificateIssuer::Internal {
         let message = format!(
             "certificates of group `{name}` are issued by an external CA; request the certificate from that CA"
         );
-        return Err(Refusal::new("OtherAuthority", message));
+        return Err(CsrDenial::new("OtherAuthority", message));
     }
     Ok(group)
 }

@@ -10,9 +10,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::pods::addresses;
-use crate::conditions::Finding;
-use crate::expand::{both_ways, covers};
-use crate::lists::{distinct, first_few, join};
+use crate::conditions::ConditionUpdate;
+use crate::expand::{covers, expand_rule};
+use crate::lists::{join, join_truncated, sorted_unique};
 
 /// Condition type, present only while true: pods send unencrypted traffic without an explicit
 /// exemption.
@@ -28,29 +28,29 @@ const POD_INTERFACE: &str = "eth0";
 
 /// A pod's name and IP addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct PodAddresses {
     pub pod: String,
     /// The pod's IPv4 and IPv6 addresses. Empty until they are assigned.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Place {
+impl PodAddresses {
     /// Reads the pod's name and the addresses in its status.
-    pub fn of(pod: &Pod) -> Self {
+    pub fn from_pod(pod: &Pod) -> Self {
         Self {
             pod: pod.metadata.name.clone().unwrap_or_default(),
-            addresses: distinct(addresses(pod)),
+            addresses: sorted_unique(addresses(pod)),
         }
     }
 }
 
 /// A pod with addresses that no permit rule covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InClear<'a> {
+pub struct UncoveredPod<'a> {
     pub pod: &'a str,
     pub addresses: Vec<IpAddr>,
     /// Whether all of the pod's addresses are uncovered.
-    pub all: bool,
+    pub fully_uncovered: bool,
 }
 
 /// Returns the pods with an address that no permit rule covers, sorted by name.
@@ -58,19 +58,19 @@ pub struct InClear<'a> {
 /// Ignores traffic that is intentionally unencrypted because of a Deny rule, the GroupMember's
 /// `bypass` list or `direction`. Returns no pods if the group encrypts nothing, or only multicast,
 /// which any member may receive.
-pub fn uncovered<'a>(
+pub fn uncovered_pods<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,
-    places: &'a [Place],
-) -> Vec<InClear<'a>> {
+    pod_addresses: &'a [PodAddresses],
+) -> Vec<UncoveredPod<'a>> {
     let spec = &member.spec;
-    let sends_clear = match spec.direction {
+    let sends_plaintext = match spec.direction {
         MemberDirection::Inherit => policy.direction == Direction::ReceiveOnly,
         MemberDirection::InboundOnly => true,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => false,
     };
     // The pod status lists only the addresses of `eth0`, so other interfaces cannot be checked.
-    if sends_clear || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
+    if sends_plaintext || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
         return Vec::new();
     }
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = policy
@@ -79,20 +79,20 @@ pub fn uncovered<'a>(
     if permits.iter().all(|rule| is_multicast(rule)) {
         return Vec::new();
     }
-    let exceptions: Vec<Rule> = spec.bypass.iter().flat_map(in_clear).collect();
-    let meant = |address: IpAddr| {
-        let own = IpNet::from(address);
-        let others = permits
+    let exceptions: Vec<Rule> = spec.bypass.iter().flat_map(bypass_rules).collect();
+    let is_exempt = |address: IpAddr| {
+        let host = IpNet::from(address);
+        let peers = permits
             .iter()
             .flat_map(|rule| [rule.source, rule.destination]);
-        let others: Vec<IpNet> = others.chain([own]).collect();
+        let peers: Vec<IpNet> = peers.chain([host]).collect();
         denies.iter().copied().chain(&exceptions).any(|deny| {
-            let leaves = |source, destination| covers(deny, &everything(source, destination));
-            let mut others = others.iter();
-            others.any(|other| leaves(own, *other) || leaves(*other, own))
+            let exempts = |source, destination| covers(deny, &match_all_rule(source, destination));
+            let mut peers = peers.iter();
+            peers.any(|peer| exempts(host, *peer) || exempts(*peer, host))
         })
     };
-    let encrypted = |address: IpAddr| {
+    let is_covered = |address: IpAddr| {
         let mut rules = permits.iter();
         rules.any(|rule| {
             rule.is_between_members()
@@ -100,16 +100,16 @@ pub fn uncovered<'a>(
                 || rule.destination.contains(&address)
         })
     };
-    let mut found: Vec<InClear<'_>> = places
+    let mut found: Vec<UncoveredPod<'_>> = pod_addresses
         .iter()
-        .map(|place| {
-            let all = place.addresses.iter().copied();
+        .map(|entry| {
+            let all = entry.addresses.iter().copied();
             let addresses: Vec<IpAddr> = all
-                .filter(|address| !encrypted(*address) && !meant(*address))
+                .filter(|address| !is_covered(*address) && !is_exempt(*address))
                 .collect();
-            InClear {
-                pod: &place.pod,
-                all: addresses.len() == place.addresses.len(),
+            UncoveredPod {
+                pod: &entry.pod,
+                fully_uncovered: addresses.len() == entry.addresses.len(),
                 addresses,
             }
         })
@@ -120,12 +120,16 @@ pub fn uncovered<'a>(
 }
 
 /// Returns the `TrafficInClear` condition if [`uncovered_pods`] finds any pods.
-pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> Option<Finding> {
-    let mut found = uncovered(policy, member, places);
+pub fn unencrypted_traffic_condition(
+    policy: &GroupPolicy,
+    member: &GroupMember,
+    pod_addresses: &[PodAddresses],
+) -> Option<ConditionUpdate> {
+    let mut found = uncovered_pods(policy, member, pod_addresses);
     let mut reason = ADDRESS_WITHOUT_PERMIT_RULE;
-    if found.iter().any(|pod| pod.all) {
+    if found.iter().any(|pod| pod.fully_uncovered) {
         // Report only the fully uncovered pods, which are more urgent than partly covered pods.
-        found.retain(|pod| pod.all);
+        found.retain(|pod| pod.fully_uncovered);
         reason = NO_PERMIT_RULE;
     }
     let (association, rule) = policy
@@ -137,34 +141,40 @@ pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> 
             Some((&association.name, rule))
         })?;
     let with_addresses =
-        |pod: &InClear<'_>| format!("`{}` ({})", pod.pod, join(&pod.addresses, ", "));
-    let pods = first_few(found.iter().map(with_addresses))?;
+        |pod: &UncoveredPod<'_>| format!("`{}` ({})", pod.pod, join(&pod.addresses, ", "));
+    let pods = join_truncated(found.iter().map(with_addresses))?;
     let message = format!(
         "no Permit rule of group `{}` covers the address of {pods}: traffic from these addresses is not encrypted; add the pod network to `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` if the traffic should stay unencrypted",
         policy.name, rule.name, rule.source, rule.destination
     );
-    Some(Finding::new(TRAFFIC_IN_CLEAR, true, reason, message))
+    Some(ConditionUpdate::new(
+        TRAFFIC_IN_CLEAR,
+        true,
+        reason,
+        message,
+    ))
 }
 
 /// Converts a member's bypass flow into Deny rules for both directions.
-pub fn in_clear(flow: &Flow) -> Vec<Rule> {
+pub fn bypass_rules(flow: &Flow) -> Vec<Rule> {
     let mut rules = Vec::new();
     for any in ["0.0.0.0/0", "::/0"] {
-        let end = |network: &Option<Cidr>| network.clone().unwrap_or_else(|| Cidr(any.to_owned()));
+        let network_or_any =
+            |network: &Option<Cidr>| network.clone().unwrap_or_else(|| Cidr(any.to_owned()));
         let rule = TrafficRule {
             name: flow.name.clone(),
             action: ResourceAction::Deny,
             protocol: flow.protocol,
             protocol_number: flow.protocol_number,
             between: None,
-            source: end(&flow.source),
-            destination: end(&flow.destination),
+            source: network_or_any(&flow.source),
+            destination: network_or_any(&flow.destination),
             source_ports: flow.source_ports.clone(),
             destination_ports: flow.destination_ports.clone(),
             mirror: Mirror::Auto,
         };
         // Expansion cannot fail, because admission has already validated the flow.
-        rules.extend(both_ways(&rule).unwrap_or_default());
+        rules.extend(expand_rule(&rule).unwrap_or_default());
     }
     rules
 }
@@ -175,7 +185,7 @@ fn is_multicast(rule: &Rule) -> bool {
 }
 
 /// Returns a rule that matches every packet from `source` to `destination`.
-fn everything(source: IpNet, destination: IpNet) -> Rule {
+fn match_all_rule(source: IpNet, destination: IpNet) -> Rule {
     Rule {
         name: String::new(),
         action: Action::Deny,

@@ -13,17 +13,17 @@ use crds::pod;
 /// [`pod::IKE_PORT`]. A pod that registers through a Service uses a different port because of NAT,
 /// so a member also counts as a pod if `seen` returns true for its name. `exists` returns whether a
 /// pod, or a gateway's or VM's GroupMember, has a given name.
-pub fn without_pod<'a>(
+pub fn find_orphaned_members<'a>(
     rows: &'a BTreeMap<String, MemberRow>,
     namespace: &str,
     seen: impl Fn(&str) -> bool,
-    known: impl Fn(&str) -> bool,
+    exists: impl Fn(&str) -> bool,
 ) -> Vec<(&'a str, &'a MemberRow)> {
-    let behind_name = pod::identity("", namespace);
+    let identity_suffix = pod::identity("", namespace);
     rows.iter()
-        .filter_map(|(member, row)| Some((member.strip_suffix(behind_name.as_str())?, row)))
+        .filter_map(|(member, row)| Some((member.strip_suffix(identity_suffix.as_str())?, row)))
         .filter(|(pod, row)| row.address.port() == pod::IKE_PORT || seen(pod))
-        .filter(|(pod, _)| can_name_pod(namespace) && can_name_pod(pod) && !known(pod))
+        .filter(|(pod, _)| is_valid_pod_name(namespace) && is_valid_pod_name(pod) && !exists(pod))
         .collect()
 }
 
@@ -31,8 +31,8 @@ pub fn without_pod<'a>(
 ///
 /// A member with a pre-shared key can claim any identity, and the name is used in the path of an
 /// API server request.
-fn can_name_pod(name: &str) -> bool {
-    let allowed = |octet: u8| matches!(octet, b'a'..=b'z' | b'0'..=b'9' | b'-');
+fn is_valid_pod_name(name: &str) -> bool {
+    let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(allowed))
 }
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn only_members_of_pods_that_are_gone_are_missed() {
+    fn finds_only_members_of_deleted_pods() {
         let rows = BTreeMap::from([
             row("web-0.wan.member.getvpn", pod::IKE_PORT),
             row("web-1.wan.member.getvpn", pod::IKE_PORT),
@@ -79,8 +79,9 @@ mod tests {
             row("x/../../secrets/x.wan.member.getvpn", pod::IKE_PORT),
             row("...wan.member.getvpn", pod::IKE_PORT),
         ]);
-        let missed = without_pod(&rows, "wan", |name| name == "web-3", |name| name == "web-0");
-        let names: Vec<&str> = missed.iter().map(|(pod, _)| *pod).collect();
+        let orphaned =
+            find_orphaned_members(&rows, "wan", |name| name == "web-3", |name| name == "web-0");
+        let names: Vec<&str> = orphaned.iter().map(|(pod, _)| *pod).collect();
         assert_eq!(names, ["batch.7", "web-1", "web-3"]);
     }
 }

@@ -6,56 +6,67 @@ use crds::v1alpha1::GroupMemberStatus;
 use super::coverage::TRAFFIC_IN_CLEAR;
 use super::pods::NODE_AGENT_UNAVAILABLE;
 use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
-use crate::conditions::{MIGRATION_FAILED, STALLED, turned};
-use crate::events::{Notice, Reason};
+use crate::conditions::{MIGRATION_FAILED, STALLED, find_transition};
+use crate::events::{PendingEvent, Reason};
 
 /// Returns the Events for a status change. A sidecar's failure to obtain keys is reported on its
 /// pod instead.
-pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Notice> {
-    let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
-    let mut refused = new(STALLED, "True");
-    let failed = refused.take_if(|it| it.reason == MIGRATION_FAILED);
+pub fn transition_events(
+    before: &GroupMemberStatus,
+    after: &GroupMemberStatus,
+) -> Vec<PendingEvent> {
+    let transition =
+        |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
+    let mut rejected = transition(STALLED, "True");
+    let failed = rejected.take_if(|it| it.reason == MIGRATION_FAILED);
     // The webhook already reports each host-network pod.
-    let not_allowed = new(INJECTION_ALLOWED, "False").filter(|is| is.reason != "HostNetwork");
-    let without = new(REGISTERED, "False")
-        .filter(|is| [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&is.reason.as_str()));
-    let in_clear = new(TRAFFIC_IN_CLEAR, "True");
+    let not_allowed = transition(INJECTION_ALLOWED, "False")
+        .filter(|condition| condition.reason != "HostNetwork");
+    let not_injected = transition(REGISTERED, "False").filter(|condition| {
+        [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
+    });
+    let unencrypted = transition(TRAFFIC_IN_CLEAR, "True");
     // Events that differ only in their note are merged into one series, so distinct actions keep
     // these Events separate.
     [
-        (Reason::ResourceRefused, "Validate", refused),
+        (Reason::ResourceRefused, "Validate", rejected),
         (Reason::MigrationFailed, "Migrate", failed),
         (Reason::NotInjected, "Validate", not_allowed),
-        (Reason::NotInjected, "Observe", without),
-        (Reason::TrafficInClear, "Observe", in_clear),
+        (Reason::NotInjected, "Observe", not_injected),
+        (Reason::TrafficInClear, "Observe", unencrypted),
     ]
     .into_iter()
-    .filter_map(|(reason, action, is)| Some(Notice::of(reason, action, is?)))
+    .filter_map(|(reason, action, condition)| {
+        Some(PendingEvent::from_condition(reason, action, condition?))
+    })
     .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::{Finding, conditions, time_from_millis};
+    use crate::conditions::{ConditionUpdate, build_conditions, time_from_millis};
 
-    fn told(before: &[Finding], after: &[Finding]) -> Vec<(Reason, String)> {
-        let status = |findings: &[Finding]| GroupMemberStatus {
-            conditions: conditions(findings, &[], 1, &time_from_millis(0).expect("a time")),
+    fn emitted_events(
+        before: &[ConditionUpdate],
+        after: &[ConditionUpdate],
+    ) -> Vec<(Reason, String)> {
+        let status = |updates: &[ConditionUpdate]| GroupMemberStatus {
+            conditions: build_conditions(updates, &[], 1, &time_from_millis(0).expect("a time")),
             ..GroupMemberStatus::default()
         };
-        let notices = notices(&status(before), &status(after));
-        let told = notices.into_iter();
-        told.map(|notice| (notice.reason, notice.note)).collect()
+        let events = transition_events(&status(before), &status(after));
+        let iter = events.into_iter();
+        iter.map(|event| (event.reason, event.note)).collect()
     }
 
     #[test]
-    fn a_refusal_and_pods_without_a_sidecar_are_told_once() {
-        let faults = [
-            Finding::new(STALLED, true, "InvalidReference", "no group"),
-            Finding::new(INJECTION_ALLOWED, false, "WebhookDisabled", "no label"),
-            Finding::new(REGISTERED, false, NO_SIDECAR, "2 pods"),
-            Finding::new(TRAFFIC_IN_CLEAR, true, "NoPermitRule", "1 pod"),
+    fn reports_rejection_and_missing_sidecars_once() {
+        let problems = [
+            ConditionUpdate::new(STALLED, true, "InvalidReference", "no group"),
+            ConditionUpdate::new(INJECTION_ALLOWED, false, "WebhookDisabled", "no label"),
+            ConditionUpdate::new(REGISTERED, false, NO_SIDECAR, "2 pods"),
+            ConditionUpdate::new(TRAFFIC_IN_CLEAR, true, "NoPermitRule", "1 pod"),
         ];
         let expected = [
             (Reason::ResourceRefused, "InvalidReference: no group"),
@@ -64,18 +75,18 @@ mod tests {
             (Reason::TrafficInClear, "NoPermitRule: 1 pod"),
         ]
         .map(|(reason, note)| (reason, note.to_owned()));
-        assert_eq!(told(&[], &faults), expected);
-        let mut fewer = faults.clone();
+        assert_eq!(emitted_events(&[], &problems), expected);
+        let mut fewer = problems.clone();
         fewer[2].message = "1 pod".to_owned();
-        assert!(told(&faults, &fewer).is_empty());
+        assert!(emitted_events(&problems, &fewer).is_empty());
     }
 
     #[test]
-    fn what_is_told_of_pods_is_not_told_again() {
-        let of_pods = [
-            Finding::new(INJECTION_ALLOWED, false, "HostNetwork", "1 pod"),
-            Finding::new(REGISTERED, false, "SomeUnregistered", "1 of 2"),
+    fn does_not_duplicate_pod_events() {
+        let pod_problems = [
+            ConditionUpdate::new(INJECTION_ALLOWED, false, "HostNetwork", "1 pod"),
+            ConditionUpdate::new(REGISTERED, false, "SomeUnregistered", "1 of 2"),
         ];
-        assert!(told(&[], &of_pods).is_empty());
+        assert!(emitted_events(&[], &pod_problems).is_empty());
     }
 }

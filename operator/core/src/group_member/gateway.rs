@@ -5,16 +5,20 @@
 
 use crds::v1alpha1::GroupMember;
 
-use crate::conditions::Finding;
+use crate::conditions::ConditionUpdate;
 use crate::selection::{GATEWAY, is_gateway};
 
 /// Returns the condition that marks `member` as a gateway or VM, if it applies. `certified` is
 /// whether a certificate was issued for the GroupMember, and `has_pods` is whether any pod uses it.
-pub fn finding(member: &GroupMember, certified: bool, has_pods: bool) -> Option<Finding> {
-    let new = member.spec.pod_selector.is_none() && certified && !has_pods;
-    (new || is_gateway(member)).then(|| {
+pub fn gateway_condition(
+    member: &GroupMember,
+    certified: bool,
+    has_pods: bool,
+) -> Option<ConditionUpdate> {
+    let is_new_gateway = member.spec.pod_selector.is_none() && certified && !has_pods;
+    (is_new_gateway || is_gateway(member)).then(|| {
         let message =
             "certificates for this GroupMember were issued to a gateway or VM; pods cannot use it";
-        Finding::new(GATEWAY, true, "Certified", message)
+        ConditionUpdate::new(GATEWAY, true, "Certified", message)
     })
 }

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::labels;
-use crate::selection::{PodLabels, Selectors};
+use crate::selection::{PodLabels, SelectorIndex};
 
 /// Grace period in seconds during which a new pod may be without keys.
-const STARTING_SECONDS: i64 = 60;
+const STARTUP_GRACE_SECONDS: i64 = 60;
 
 /// Reason reported for a pod and its GroupMember while the node agent that should run the pod's
 /// member is down.
@@ -29,9 +29,9 @@ pub struct MemberPod {
     /// The pod's node, or `None` until the pod is scheduled.
     pub node: Option<String>,
     /// The pod's creation time.
-    pub made: Option<Time>,
+    pub created: Option<Time>,
     /// Whether the pod runs to completion, like the pod of a Job.
-    pub ends: bool,
+    pub runs_to_completion: bool,
     /// Whether the member is ready, meaning that it has keys and can receive traffic.
     pub ready: bool,
     /// Whether the node agent runs the pod's member, instead of a sidecar.
@@ -39,40 +39,40 @@ pub struct MemberPod {
     /// The sidecar's image, or `None` if the pod has no sidecar container.
     pub sidecar_image: Option<String>,
     /// The CamelCase reason why the sidecar is not running.
-    pub waiting: Option<String>,
+    pub waiting_reason: Option<String>,
     /// Whether the sidecar exited because there is no TUN device.
     pub no_tun_device: bool,
 }
 
 /// Returns the GroupMembers that `pod` belongs to. These are the GroupMembers it was injected for
 /// and, if it is a member pod, any that select it now.
-pub fn concerned<'a>(pod: &Pod, members: &Selectors<'a>) -> Vec<&'a GroupMember> {
-    let mut concerned = if labels::role(&pod.metadata) == Some(labels::MEMBER) {
-        choosing(&pod.metadata, members)
+pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
+    let mut matched = if labels::role(&pod.metadata) == Some(labels::MEMBER) {
+        members_selecting(&pod.metadata, members)
     } else {
         Vec::new()
     };
     let labels = pod.metadata.labels.iter().flatten();
-    let made_with = labels.filter_map(|(label, _)| labels::member_of(label));
-    concerned.extend(made_with.filter_map(|name| members.named(name)));
-    concerned.sort_by_key(|member| member.metadata.name.as_deref());
-    concerned.dedup_by_key(|member| member.metadata.name.as_deref());
-    concerned
+    let injected_for = labels.filter_map(|(label, _)| labels::parse_membership_key(label));
+    matched.extend(injected_for.filter_map(|name| members.get(name)));
+    matched.sort_by_key(|member| member.metadata.name.as_deref());
+    matched.dedup_by_key(|member| member.metadata.name.as_deref());
+    matched
 }
 
 /// Returns whether [`group_members_for_pod`] includes the GroupMember named `member`.
-pub fn is_concerned(pod: &Pod, member: &str, members: &Selectors<'_>) -> bool {
-    concerned(pod, members)
+pub fn belongs_to_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
+    group_members_for_pod(pod, members)
         .iter()
-        .any(|one| one.metadata.name.as_deref() == Some(member))
+        .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
 }
 
 /// Returns whether a member pod's GroupMember was deleted and no other GroupMember selects the pod.
 /// Such a pod remains a member until it is restarted.
-pub fn is_left_behind(pod: &Pod, members: &Selectors<'_>) -> bool {
+pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
     labels::role(&pod.metadata) == Some(labels::MEMBER)
-        && !is_going(pod)
-        && concerned(pod, members).is_empty()
+        && !is_finished_or_terminating(pod)
+        && group_members_for_pod(pod, members).is_empty()
 }
 
 /// Returns whether the node agent runs the pod's member, instead of a sidecar.
@@ -109,20 +109,20 @@ fn waits_for_member(pod: &Pod) -> bool {
 
 /// Returns whether the pod's phase is `Succeeded` or `Failed`. A pod that is only being deleted may
 /// still be running.
-pub fn has_ended(pod: &Pod) -> bool {
+pub fn is_finished(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Returns whether a pod has finished or is being deleted.
-pub fn is_going(pod: &Pod) -> bool {
-    has_ended(pod) || pod.metadata.deletion_timestamp.is_some()
+pub fn is_finished_or_terminating(pod: &Pod) -> bool {
+    is_finished(pod) || pod.metadata.deletion_timestamp.is_some()
 }
 
 /// Returns whether a pod has an address, and is neither terminating nor finished.
 pub fn has_network(pod: &Pod) -> bool {
-    !is_going(pod) && !addresses(pod).is_empty()
+    !is_finished_or_terminating(pod) && !addresses(pod).is_empty()
 }
 
 /// Returns the kind and the name of the workload that owns a pod.
@@ -150,8 +150,8 @@ pub fn is_ready(pod: &Pod) -> bool {
 pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     if let Some(status) = &pod.status {
-        let many = status.pod_ips.iter().flatten().map(|address| &address.ip);
-        for address in status.pod_ip.iter().chain(many) {
+        let pod_ips = status.pod_ips.iter().flatten().map(|address| &address.ip);
+        for address in status.pod_ip.iter().chain(pod_ips) {
             if let Ok(address) = address.parse()
                 && !found.contains(&address)
             {
@@ -170,43 +170,45 @@ pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 
 /// Returns whether the pod is no longer a member, because it has finished or has opted out while
 /// running.
-pub fn has_departed(pod: &Pod) -> bool {
+pub fn is_former_member(pod: &Pod) -> bool {
     let inject = labels::get(&pod.metadata, labels::INJECT);
     let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::DISABLED);
-    has_left || has_ended(pod)
+    has_left || is_finished(pod)
 }
 
 /// Returns whether the pod's restart policy lets it run to completion.
-fn ends(spec: &PodSpec) -> bool {
+fn runs_to_completion(spec: &PodSpec) -> bool {
     let policy = spec.restart_policy.as_deref();
     matches!(policy, Some("Never" | "OnFailure"))
 }
 
 /// Returns whether all main containers of a run-to-completion pod have exited, leaving only
 /// sidecars to stop.
-fn is_ending(pod: &Pod) -> bool {
-    if !pod.spec.as_ref().is_some_and(ends) {
+fn is_finishing(pod: &Pod) -> bool {
+    if !pod.spec.as_ref().is_some_and(runs_to_completion) {
         return false;
     }
     let containers = pod.status.as_ref();
     let containers = containers.and_then(|status| status.container_statuses.as_ref());
-    let ended = |container: &ContainerStatus| {
+    let is_terminated = |container: &ContainerStatus| {
         let state = container.state.as_ref();
         state.is_some_and(|state| state.terminated.is_some())
     };
-    containers.is_some_and(|all| !all.is_empty() && all.iter().all(ended))
+    containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
 }
 
 /// Counts the pods that the GroupMember named `member` selects but that cannot have a sidecar.
-pub fn outsiders<'a>(
+pub fn count_outsiders<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     member: &str,
-    members: &Selectors<'_>,
+    members: &SelectorIndex<'_>,
 ) -> usize {
     let marked = |pod: &Pod| labels::role(&pod.metadata) == Some(labels::OUTSIDER);
     pods.into_iter()
         .filter(|pod| {
-            marked(pod) && chooses(member, members, &pod.metadata) && MemberPod::new(pod).is_some()
+            marked(pod)
+                && member_selects_pod(member, members, &pod.metadata)
+                && MemberPod::new(pod).is_some()
         })
         .count()
 }
@@ -214,15 +216,15 @@ pub fn outsiders<'a>(
 /// Returns the sorted names of the pods that the GroupMember named `member` selects but that the
 /// webhook never processed. Such pods predate the GroupMember or the namespace label, and send
 /// unencrypted traffic.
-pub fn without_sidecar<'a>(
+pub fn uninjected_pod_names<'a>(
     pods: impl IntoIterator<Item = &'a ObjectMeta>,
     member: &str,
-    members: &Selectors<'_>,
+    members: &SelectorIndex<'_>,
 ) -> Vec<String> {
     let mut names: Vec<String> = pods
         .into_iter()
         .filter(|pod| labels::role(pod).is_none() && pod.deletion_timestamp.is_none())
-        .filter(|pod| chooses(member, members, pod))
+        .filter(|pod| member_selects_pod(member, members, pod))
         .filter_map(|pod| pod.name.clone())
         .collect();
     names.sort_unstable();
@@ -230,22 +232,26 @@ pub fn without_sidecar<'a>(
 }
 
 /// Returns whether the GroupMember named `member` selects `pod`.
-fn chooses(member: &str, members: &Selectors<'_>, pod: &ObjectMeta) -> bool {
-    let chosen = choosing(pod, members);
-    let mut names = chosen.iter().map(|one| one.metadata.name.as_deref());
+fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMeta) -> bool {
+    let matched = members_selecting(pod, members);
+    let mut names = matched
+        .iter()
+        .map(|candidate| candidate.metadata.name.as_deref());
     names.any(|name| name == Some(member))
 }
 
 /// Returns the GroupMembers that select `pod`.
-fn choosing<'a>(pod: &ObjectMeta, members: &Selectors<'a>) -> Vec<&'a GroupMember> {
-    members.of_pod(PodLabels::of(pod)).unwrap_or_default()
+fn members_selecting<'a>(pod: &ObjectMeta, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
+    members
+        .members_for_pod(PodLabels::from_metadata(pod))
+        .unwrap_or_default()
 }
 
 impl MemberPod {
     /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
     /// down.
     pub fn new(pod: &Pod) -> Option<Self> {
-        if is_going(pod) || is_ending(pod) {
+        if is_finished_or_terminating(pod) || is_finishing(pod) {
             return None;
         }
         let status = pod.status.as_ref();
@@ -276,13 +282,13 @@ impl MemberPod {
             uid: pod.metadata.uid.clone().unwrap_or_default(),
             address,
             node: spec.node_name.clone(),
-            made: pod.metadata.creation_timestamp.clone(),
-            ends: ends(spec),
+            created: pod.metadata.creation_timestamp.clone(),
+            runs_to_completion: runs_to_completion(spec),
             ready,
             on_node,
             sidecar_image,
-            waiting,
-            no_tun_device: !ready && container.is_some_and(found_no_tun_device),
+            waiting_reason: waiting,
+            no_tun_device: !ready && container.is_some_and(exited_without_tun_device),
         })
     }
 
@@ -296,20 +302,22 @@ impl MemberPod {
     }
 
     /// Marks the pod as not ready because its node has no running agent to host the member.
-    pub fn lose_agent(&mut self) {
+    pub fn mark_agent_unavailable(&mut self) {
         self.ready = false;
-        self.waiting = Some(NODE_AGENT_UNAVAILABLE.to_owned());
+        self.waiting_reason = Some(NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
     /// Returns whether the pod is still within its grace period for registering.
-    pub fn is_new(&self, now: &Time) -> bool {
-        let made = self.made.as_ref().map(|made| made.0.as_second());
-        made.is_some_and(|made| now.0.as_second().saturating_sub(made) < STARTING_SECONDS)
+    pub fn is_starting(&self, now: &Time) -> bool {
+        let created = self.created.as_ref().map(|created| created.0.as_second());
+        created.is_some_and(|created| {
+            now.0.as_second().saturating_sub(created) < STARTUP_GRACE_SECONDS
+        })
     }
 }
 
 /// Returns whether the container's termination message reports a missing TUN device.
-fn found_no_tun_device(container: &ContainerStatus) -> bool {
+fn exited_without_tun_device(container: &ContainerStatus) -> bool {
     let states = [&container.state, &container.last_state];
     states
         .into_iter()

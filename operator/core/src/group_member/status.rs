@@ -15,12 +15,13 @@ use super::pods::{MemberPod, NODE_AGENT_UNAVAILABLE};
 use super::selector::NO_MATCHING_PODS;
 use super::warnings::member_warnings;
 use crate::conditions::{
-    Finding, Holds, READY, RECONCILING, STALLED, conditions, find, whole_seconds,
+    ConditionStatus, ConditionUpdate, READY, RECONCILING, STALLED, build_conditions, find,
+    truncate_to_seconds,
 };
 use crate::labels;
-use crate::lists::{first_few, join};
+use crate::lists::{join, join_truncated};
 use crate::rejection::{Reason, Rejection};
-use crate::versions::{self, Told};
+use crate::versions::{self, ReportedVersion};
 
 /// Condition type: members can be injected into the selected pods.
 pub const INJECTION_ALLOWED: &str = "InjectionAllowed";
@@ -45,15 +46,15 @@ pub const PODS_STARTING: &str = "PodsStarting";
 /// group.
 const NOT_AUTHORIZED: &str = "NotAuthorized";
 /// Maximum number of unhealthy pods listed in a status.
-const MOST_EXAMPLES: usize = 10;
+const MAX_UNHEALTHY_PODS: usize = 10;
 /// Maximum number of pod addresses listed in a status.
-const MOST_ADDRESSES: usize = 64;
+const MAX_ADDRESSES: usize = 64;
 /// Maximum length of the selector in a status, in characters.
-const LONGEST_SELECTOR: usize = 8192;
+const MAX_SELECTOR_LEN: usize = 8192;
 
 /// The inputs for computing a GroupMember's status.
 #[derive(Clone, Debug)]
-pub struct Facts<'a> {
+pub struct MemberStatusInputs<'a> {
     pub member: &'a GroupMember,
     pub now: Time,
     /// The validation error, if the GroupMember was rejected.
@@ -72,10 +73,10 @@ pub struct Facts<'a> {
     /// The sidecar image that is injected into new pods.
     pub sidecar_image: &'a str,
     /// The `InjectionAllowed` condition.
-    pub injection: Finding,
+    pub injection: ConditionUpdate,
 }
 
-impl Facts<'_> {
+impl MemberStatusInputs<'_> {
     /// Returns the ID of the referenced group.
     fn group_id(&self) -> Option<u32> {
         self.group
@@ -84,7 +85,7 @@ impl Facts<'_> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Judged<'a> {
+struct PodHealth<'a> {
     pod: &'a MemberPod,
     registered: bool,
     stale: bool,
@@ -96,33 +97,40 @@ struct Judged<'a> {
     reason: Option<String>,
 }
 
-pub fn status(facts: &Facts<'_>) -> GroupMemberStatus {
-    status_with(facts, Vec::new())
+pub fn status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
+    status_with_conditions(inputs, Vec::new())
 }
 
 /// Computes the status and appends `extra_conditions`, which are present only while they are true.
-pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatus {
-    let previous = facts.member.status.clone().unwrap_or_default();
-    let generation = facts.member.metadata.generation.unwrap_or(0);
-    let now = whole_seconds(&facts.now);
-    let judged: Vec<Judged<'_>> = facts.pods.iter().map(|pod| judge(facts, pod)).collect();
-    let count = |wanted: fn(&Judged<'_>) -> bool| {
-        i32::try_from(judged.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i32::MAX)
+pub fn status_with_conditions(
+    inputs: &MemberStatusInputs<'_>,
+    extra_conditions: Vec<ConditionUpdate>,
+) -> GroupMemberStatus {
+    let previous = inputs.member.status.clone().unwrap_or_default();
+    let generation = inputs.member.metadata.generation.unwrap_or(0);
+    let now = truncate_to_seconds(&inputs.now);
+    let health: Vec<PodHealth<'_>> = inputs
+        .pods
+        .iter()
+        .map(|pod| evaluate_pod(inputs, pod))
+        .collect();
+    let count = |predicate: fn(&PodHealth<'_>) -> bool| {
+        i32::try_from(health.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
     };
     let pods = PodsStatus {
-        selector: selector(facts.member),
-        addresses: addresses(facts.pods),
+        selector: format_selector(inputs.member),
+        addresses: addresses(inputs.pods),
         injected: count(|_| true),
         registered: count(|pod| pod.registered),
         outdated: count(|pod| pod.outdated),
         fail_closed_active: count(|pod| pod.fail_closed_active),
         summary: format!("{}/{}", count(|pod| pod.registered), count(|_| true)),
     };
-    let findings = findings(facts, &judged, noticed);
+    let updates = condition_updates(inputs, &health, extra_conditions);
     GroupMemberStatus {
         observed_generation: generation,
-        conditions: conditions(&findings, &previous.conditions, generation, &now),
-        unhealthy: unhealthy(&judged, &previous.unhealthy, &now),
+        conditions: build_conditions(&updates, &previous.conditions, generation, &now),
+        unhealthy: unhealthy_pods(&health, &previous.unhealthy, &now),
         pods: Some(pods),
         migration: previous.migration,
         exposure: previous.exposure,
@@ -130,10 +138,10 @@ pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatu
 }
 
 /// Formats the pod selector in kubectl's `key=value,...` syntax.
-fn selector(member: &GroupMember) -> Option<String> {
+fn format_selector(member: &GroupMember) -> Option<String> {
     let labels = &member.spec.pod_selector.as_ref()?.match_labels;
     let all = labels.iter().map(|(key, value)| format!("{key}={value}"));
-    Some(join(all, ",").chars().take(LONGEST_SELECTOR).collect())
+    Some(join(all, ",").chars().take(MAX_SELECTOR_LEN).collect())
 }
 
 /// Returns the addresses of the first `MAX_ADDRESSES` pods. Sorts by pod name, because the watch
@@ -144,189 +152,219 @@ fn addresses(pods: &[MemberPod]) -> Vec<String> {
         .filter_map(|pod| Some((&pod.name, pod.address?)))
         .collect();
     known.sort_unstable();
-    let first = known.into_iter().take(MOST_ADDRESSES);
+    let first = known.into_iter().take(MAX_ADDRESSES);
     first.map(|(_, address)| address.to_string()).collect()
 }
 
-fn judge<'a>(facts: &Facts<'_>, pod: &'a MemberPod) -> Judged<'a> {
-    let namespace = facts.member.metadata.namespace.as_deref();
+fn evaluate_pod<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodHealth<'a> {
+    let namespace = inputs.member.metadata.namespace.as_deref();
     let identity =
         crds::pod::identity(&pod.name, namespace.unwrap_or_default()).to_ascii_lowercase();
-    let report = facts.reports.get(&pod.uid);
-    let in_group = report.and_then(|report| {
+    let report = inputs.reports.get(&pod.uid);
+    let group_report = report.and_then(|report| {
         let mut groups = report.groups.iter();
-        groups.find(|group| Some(group.group_id) == facts.group_id())
+        groups.find(|group| Some(group.group_id) == inputs.group_id())
     });
-    let row = facts.registered.and_then(|rows| rows.get(&identity));
+    let row = inputs.registered.and_then(|rows| rows.get(&identity));
     let registered =
-        facts.group.is_some() && pod.is_registered(facts.registered.map(|_| row.is_some()));
-    let fail_closed = facts.member.spec.failure_mode == FailureMode::FailClosed;
+        inputs.group.is_some() && pod.is_registered(inputs.registered.map(|_| row.is_some()));
+    let fail_closed = inputs.member.spec.failure_mode == FailureMode::FailClosed;
     let reason = (!registered).then(|| {
-        let said = in_group
+        let reported = group_report
             .map(|group| group.reason.clone())
             .filter(|reason| !reason.is_empty());
-        said.or_else(|| pod.waiting.clone()).unwrap_or_else(|| {
-            if pod.sidecar_image.is_none() && !pod.on_node {
-                NO_SIDECAR.to_owned()
-            } else {
-                "NotRegistered".to_owned()
-            }
-        })
+        reported
+            .or_else(|| pod.waiting_reason.clone())
+            .unwrap_or_else(|| {
+                if pod.sidecar_image.is_none() && !pod.on_node {
+                    NO_SIDECAR.to_owned()
+                } else {
+                    "NotRegistered".to_owned()
+                }
+            })
     });
     let stale = row.is_some_and(|row| row.missed_rekeys > 0);
-    Judged {
+    PodHealth {
         pod,
         registered,
         stale,
         outdated: pod
             .sidecar_image
             .as_deref()
-            .is_some_and(|image| image != facts.sidecar_image),
+            .is_some_and(|image| image != inputs.sidecar_image),
         fail_closed_active: !registered
             && report.map_or(fail_closed, |report| report.fail_closed_active),
-        exposed: !registered && in_group.is_some_and(|group| group.exposed),
+        exposed: !registered && group_report.is_some_and(|group| group.exposed),
         reason: reason.or_else(|| stale.then(|| "StalePolicy".to_owned())),
     }
 }
 
-fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Vec<Finding> {
+fn condition_updates(
+    inputs: &MemberStatusInputs<'_>,
+    pods: &[PodHealth<'_>],
+    extra_conditions: Vec<ConditionUpdate>,
+) -> Vec<ConditionUpdate> {
     let parts = [
-        facts.injection.clone(),
-        registration(facts, pods),
-        policy(facts, pods),
-        version(pods),
+        inputs.injection.clone(),
+        registered_condition(inputs, pods),
+        policy_in_sync_condition(inputs, pods),
+        version_current_condition(pods),
     ];
-    let stalled = facts.rejection.map(|rejection| {
+    let stalled = inputs.rejection.map(|rejection| {
         let reason = match rejection.reason {
             Reason::NotAllowed => rejection.reason.as_str(),
             _ => "InvalidReference",
         };
-        Finding::new(STALLED, true, reason, rejection.fault())
+        ConditionUpdate::new(STALLED, true, reason, rejection.field_message())
     });
     // An outdated sidecar still works and is replaced when its pod restarts, so it does not affect
     // `Ready`.
-    let fault = stalled.iter().chain(&parts).chain(&noticed).find(|part| {
-        (part.holds == Holds::False && part.kind != VERSION_CURRENT)
-            || part.kind == STALLED
-            || part.reason == NO_PERMIT_RULE
-    });
-    let ready = match fault {
-        Some(fault) => Finding::new(READY, false, fault.reason, fault.message.clone()),
+    let problem = stalled
+        .iter()
+        .chain(&parts)
+        .chain(&extra_conditions)
+        .find(|part| {
+            (part.status == ConditionStatus::False && part.kind != VERSION_CURRENT)
+                || part.kind == STALLED
+                || part.reason == NO_PERMIT_RULE
+        });
+    let ready = match problem {
+        Some(problem) => {
+            ConditionUpdate::new(READY, false, problem.reason, problem.message.clone())
+        }
         None => {
-            let none = noticed.iter().find(|it| it.kind == NO_MATCHING_PODS);
-            let fine = || "all pods are healthy".to_owned();
-            let mut words = vec![none.map_or_else(fine, |none| none.message.clone())];
-            let partly = noticed
+            let no_match = extra_conditions
+                .iter()
+                .find(|it| it.kind == NO_MATCHING_PODS);
+            let healthy = || "all pods are healthy".to_owned();
+            let mut messages =
+                vec![no_match.map_or_else(healthy, |no_match| no_match.message.clone())];
+            let partial_coverage = extra_conditions
                 .iter()
                 .filter(|it| it.reason == ADDRESS_WITHOUT_PERMIT_RULE);
-            words.extend(partly.map(|partly| partly.message.clone()));
-            words.extend(member_warnings(facts.member));
-            Finding::new(READY, true, "Ready", words.join("; "))
+            messages
+                .extend(partial_coverage.map(|partial_coverage| partial_coverage.message.clone()));
+            messages.extend(member_warnings(inputs.member));
+            ConditionUpdate::new(READY, true, "Ready", messages.join("; "))
         }
     };
-    let is_stalled = stalled.iter().chain(&noticed).any(|it| it.kind == STALLED);
-    let reconciling = (!is_stalled && ready.holds == Holds::False)
-        .then(|| Finding::new(RECONCILING, true, "Provisioning", ready.message.clone()));
-    let mut findings = vec![ready];
-    findings.extend(parts);
-    findings.extend(reconciling);
-    findings.extend(stalled);
-    findings.extend(too_old(facts));
-    findings.extend(multicast(facts));
-    findings.extend(noticed);
-    findings
+    let is_stalled = stalled
+        .iter()
+        .chain(&extra_conditions)
+        .any(|it| it.kind == STALLED);
+    let reconciling = (!is_stalled && ready.status == ConditionStatus::False)
+        .then(|| ConditionUpdate::new(RECONCILING, true, "Provisioning", ready.message.clone()));
+    let mut updates = vec![ready];
+    updates.extend(parts);
+    updates.extend(reconciling);
+    updates.extend(stalled);
+    updates.extend(sidecar_too_old_condition(inputs));
+    updates.extend(multicast_unavailable_condition(inputs));
+    updates.extend(extra_conditions);
+    updates
 }
 
 /// Returns the `Registered` condition. Pods without a sidecar take precedence as the reason,
 /// because they send unencrypted traffic until a user intervenes.
-fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
-    let others = of_sidecars(facts, pods);
-    let names = facts.without_sidecar.iter();
-    let Some(names) = first_few(names.map(|name| format!("`{name}`"))) else {
-        return others;
+fn registered_condition(
+    inputs: &MemberStatusInputs<'_>,
+    pods: &[PodHealth<'_>],
+) -> ConditionUpdate {
+    let injected = injected_pods_condition(inputs, pods);
+    let names = inputs.without_sidecar.iter();
+    let Some(names) = join_truncated(names.map(|name| format!("`{name}`"))) else {
+        return injected;
     };
-    let (who, them) = match facts.without_sidecar.len() {
+    let (subject, pronoun) = match inputs.without_sidecar.len() {
         1 => ("1 pod has no sidecar and sends".to_owned(), "it"),
         count => (format!("{count} pods have no sidecar and send"), "them"),
     };
-    let remedy = match facts.member.spec.placement {
-        MemberPlacement::Sidecar => format!("restart {them} (`kubectl rollout restart`)"),
+    let remedy = match inputs.member.spec.placement {
+        MemberPlacement::Sidecar => format!("restart {pronoun} (`kubectl rollout restart`)"),
         MemberPlacement::Node => {
             "pods join when the group's key servers respond and their node has a ready agent, so check both".to_owned()
         }
     };
     let mut message = format!(
-        "{who} unencrypted: {names}; {remedy}, or label {them} `{}: {}` if this is intended",
+        "{subject} unencrypted: {names}; {remedy}, or label {pronoun} `{}: {}` if this is intended",
         labels::INJECT,
         labels::DISABLED
     );
-    if others.holds == Holds::False {
-        message = format!("{}; {message}", others.message);
+    if injected.status == ConditionStatus::False {
+        message = format!("{}; {message}", injected.message);
     }
-    Finding::new(REGISTERED, false, NO_SIDECAR, message)
+    ConditionUpdate::new(REGISTERED, false, NO_SIDECAR, message)
 }
 
-fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
-    let missing: Vec<&Judged<'_>> = pods.iter().filter(|pod| !pod.registered).collect();
+fn injected_pods_condition(
+    inputs: &MemberStatusInputs<'_>,
+    pods: &[PodHealth<'_>],
+) -> ConditionUpdate {
+    let unregistered: Vec<&PodHealth<'_>> = pods.iter().filter(|pod| !pod.registered).collect();
     if pods.is_empty() {
         let message = "no pod has a sidecar for this GroupMember";
-        return Finding::new(REGISTERED, true, NO_PODS, message);
+        return ConditionUpdate::new(REGISTERED, true, NO_PODS, message);
     }
-    if missing.is_empty() {
-        return Finding::new(REGISTERED, true, "AllRegistered", "every pod is registered");
+    if unregistered.is_empty() {
+        return ConditionUpdate::new(REGISTERED, true, "AllRegistered", "every pod is registered");
     }
-    let without_agent = missing.iter().map(|judged| judged.pod);
+    let without_agent = unregistered.iter().map(|health| health.pod);
     let without_agent =
-        without_agent.filter(|pod| pod.waiting.as_deref() == Some(NODE_AGENT_UNAVAILABLE));
-    if let Some(names) = first_few(without_agent.map(place)) {
+        without_agent.filter(|pod| pod.waiting_reason.as_deref() == Some(NODE_AGENT_UNAVAILABLE));
+    if let Some(names) = join_truncated(without_agent.map(describe_pod)) {
         let message =
             format!("the node agent is not running, so these pods drop protected traffic: {names}");
-        return Finding::new(REGISTERED, false, NODE_AGENT_UNAVAILABLE, message);
+        return ConditionUpdate::new(REGISTERED, false, NODE_AGENT_UNAVAILABLE, message);
     }
-    let refused = missing
+    let unauthorized = unregistered
         .iter()
         .any(|pod| pod.reason.as_deref() == Some(NOT_AUTHORIZED));
     // Jobs and rollouts create pods constantly, so pods that are still starting do not make the
     // condition false.
-    let before = was_registered(facts);
-    let starts = |pod: &&Judged<'_>| (before || pod.pod.ends) && pod.pod.is_new(&facts.now);
-    if !refused && missing.iter().all(starts) {
-        let message = format!("{} of {} pods are starting", missing.len(), pods.len());
-        return Finding::new(REGISTERED, true, PODS_STARTING, message);
+    let previously_registered = was_registered(inputs);
+    let is_starting = |pod: &&PodHealth<'_>| {
+        (previously_registered || pod.pod.runs_to_completion) && pod.pod.is_starting(&inputs.now)
+    };
+    if !unauthorized && unregistered.iter().all(is_starting) {
+        let message = format!("{} of {} pods are starting", unregistered.len(), pods.len());
+        return ConditionUpdate::new(REGISTERED, true, PODS_STARTING, message);
     }
-    let reason = if refused {
+    let reason = if unauthorized {
         "AuthorizationFailed"
     } else {
         "SomeUnregistered"
     };
     let mut message = format!(
         "{} of {} pods are not registered",
-        missing.len(),
+        unregistered.len(),
         pods.len()
     );
-    let exposed = missing.iter().filter(|pod| pod.exposed).count();
+    let exposed = unregistered.iter().filter(|pod| pod.exposed).count();
     if exposed > 0 {
         message += &format!("; protected traffic is sent unencrypted by {exposed} of them");
     }
-    Finding::new(REGISTERED, false, reason, message)
+    ConditionUpdate::new(REGISTERED, false, reason, message)
 }
 
 /// Returns whether the previous status reported all pods as registered.
-fn was_registered(facts: &Facts<'_>) -> bool {
-    let before = facts.member.status.as_ref();
+fn was_registered(inputs: &MemberStatusInputs<'_>) -> bool {
+    let before = inputs.member.status.as_ref();
     before.is_some_and(|status| {
         find(&status.conditions, REGISTERED)
             .is_some_and(|was| was.status == "True" && was.reason != NO_PODS)
     })
 }
 
-fn policy(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
+fn policy_in_sync_condition(
+    inputs: &MemberStatusInputs<'_>,
+    pods: &[PodHealth<'_>],
+) -> ConditionUpdate {
     let stale = pods.iter().filter(|pod| pod.stale).count();
     if stale > 0 {
         let message = format!("{stale} pods did not acknowledge the last rekey");
-        return Finding::new(POLICY_IN_SYNC, false, "StalePolicy", message);
+        return ConditionUpdate::new(POLICY_IN_SYNC, false, "StalePolicy", message);
     }
-    let (reason, message) = match facts.member.spec.direction {
+    let (reason, message) = match inputs.member.spec.direction {
         MemberDirection::InboundOnly | MemberDirection::InboundOptional => {
             ("PassiveMode", "`direction` allows some unencrypted traffic")
         }
@@ -334,76 +372,82 @@ fn policy(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
             ("InSync", "all pods have the current group policy")
         }
     };
-    Finding::new(POLICY_IN_SYNC, true, reason, message)
+    ConditionUpdate::new(POLICY_IN_SYNC, true, reason, message)
 }
 
-fn version(pods: &[Judged<'_>]) -> Finding {
+fn version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
     let outdated = pods.iter().filter(|pod| pod.outdated).count();
     if outdated == 0 {
         let message = "all sidecars run the current version";
-        return Finding::new(VERSION_CURRENT, true, "Current", message);
+        return ConditionUpdate::new(VERSION_CURRENT, true, "Current", message);
     }
     let message = format!(
         "{outdated} pods have an outdated sidecar image; they get the current image when they are restarted"
     );
-    Finding::new(VERSION_CURRENT, false, "RestartRequired", message)
+    ConditionUpdate::new(VERSION_CURRENT, false, "RestartRequired", message)
 }
 
 /// Returns the `SidecarTooOld` condition if a sidecar lacks a feature that the group or the
 /// GroupMember requires.
-fn too_old(facts: &Facts<'_>) -> Option<Finding> {
-    let told = facts.pods.iter().filter_map(|pod| {
-        let report = facts.reports.get(&pod.uid)?;
-        Some(Told {
+fn sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let reported = inputs.pods.iter().filter_map(|pod| {
+        let report = inputs.reports.get(&pod.uid)?;
+        Some(ReportedVersion {
             name: &pod.name,
             version: &report.version,
         })
     });
-    versions::too_old(told, facts.group?, facts.member)
-        .or_else(|| without_network_policies(facts))
-        .map(|message| Finding::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
+    versions::describe_outdated_members(reported, inputs.group?, inputs.member)
+        .or_else(|| network_policies_unsupported_message(inputs))
+        .map(|message| ConditionUpdate::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
 }
 
 /// Returns a message listing the pods that must enforce NetworkPolicies but whose sidecar is too
 /// old to do so.
-fn without_network_policies(facts: &Facts<'_>) -> Option<String> {
+fn network_policies_unsupported_message(inputs: &MemberStatusInputs<'_>) -> Option<String> {
     let enforces = |pod: &MemberPod| {
-        let report = facts.reports.get(&pod.uid);
+        let report = inputs.reports.get(&pod.uid);
         report.is_none_or(|report| report.enforces_network_policies)
     };
-    let pods = facts.pods.iter().filter(|pod| !enforces(pod));
-    let pods = first_few(pods.map(|pod| format!("`{}`", pod.name)))?;
-    let asked = facts.member.spec.network_policies == NetworkPolicyMode::Enforce;
-    asked.then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
+    let pods = inputs.pods.iter().filter(|pod| !enforces(pod));
+    let pods = join_truncated(pods.map(|pod| format!("`{}`", pod.name)))?;
+    let required = inputs.member.spec.network_policies == NetworkPolicyMode::Enforce;
+    required
+        .then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
 }
 
 /// Returns the `MulticastUnavailable` condition if pods cannot receive rekeys because their
 /// interface towards the key servers lacks multicast.
-fn multicast(facts: &Facts<'_>) -> Option<Finding> {
-    let rekey = &facts.group?.spec.rekey;
+fn multicast_unavailable_condition(inputs: &MemberStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let rekey = &inputs.group?.spec.rekey;
     if rekey.transport != RekeyTransport::Multicast {
         return None;
     }
-    let spec = &facts.member.spec;
+    let spec = &inputs.member.spec;
     let interface = spec.local_interface.as_ref().or(spec.interfaces.first())?;
-    let deaf = facts
+    let affected = inputs
         .pods
         .iter()
         .filter(|pod| {
-            let report = facts.reports.get(&pod.uid);
+            let report = inputs.reports.get(&pod.uid);
             report.is_some_and(|report| report.without_multicast.contains(interface))
         })
-        .map(place);
-    let deaf = first_few(deaf)?;
+        .map(describe_pod);
+    let affected = join_truncated(affected)?;
     let message = format!(
-        "rekeys use multicast, which `{interface}` does not support in {deaf}; these pods re-register before their keys expire; enable multicast on the interface, or set `rekey.transport: Unicast` in the group"
+        "rekeys use multicast, which `{interface}` does not support in {affected}; these pods re-register before their keys expire; enable multicast on the interface, or set `rekey.transport: Unicast` in the group"
     );
     let reason = "InterfaceWithoutMulticast";
-    Some(Finding::new(MULTICAST_UNAVAILABLE, true, reason, message))
+    Some(ConditionUpdate::new(
+        MULTICAST_UNAVAILABLE,
+        true,
+        reason,
+        message,
+    ))
 }
 
 /// Formats a pod's name and node for a message.
-fn place(pod: &MemberPod) -> String {
+fn describe_pod(pod: &MemberPod) -> String {
     match &pod.node {
         Some(node) => format!("`{}` on node `{node}`", pod.name),
         None => format!("`{}`", pod.name),
@@ -412,12 +456,16 @@ fn place(pod: &MemberPod) -> String {
 
 /// Returns up to `MAX_UNHEALTHY_PODS` unhealthy pods, each with the time at which its problem was
 /// first seen.
-fn unhealthy(pods: &[Judged<'_>], previous: &[UnhealthyPod], now: &Time) -> Vec<UnhealthyPod> {
+fn unhealthy_pods(
+    pods: &[PodHealth<'_>],
+    previous: &[UnhealthyPod],
+    now: &Time,
+) -> Vec<UnhealthyPod> {
     let faulty = pods
         .iter()
         .filter_map(|pod| Some((&pod.pod.name, pod.reason.as_ref()?)));
     faulty
-        .take(MOST_EXAMPLES)
+        .take(MAX_UNHEALTHY_PODS)
         .map(|(name, reason)| {
             let known = previous
                 .iter()

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::conditions::Finding;
+use crate::conditions::ConditionUpdate;
 use crate::group_member::status::INJECTION_ALLOWED;
 use crate::labels::{self, POD_SECURITY};
 
 /// The inputs for a GroupMember's `InjectionAllowed` condition.
 #[derive(Clone, Copy, Debug)]
-pub struct Circumstances<'a> {
+pub struct InjectionInputs<'a> {
     /// Whether the GroupMember selects pods or is used by pods. False for a gateway.
-    pub about_pods: bool,
+    pub applies_to_pods: bool,
     /// The namespace's labels. `None` if the operator cannot read them because it watches only
     /// specific namespaces.
     pub namespace: Option<&'a BTreeMap<String, String>>,
@@ -29,18 +29,20 @@ pub struct Circumstances<'a> {
 }
 
 /// Returns whether the `InjectionAllowed` condition lets the webhook inject at least some pods.
-pub fn admits_pods(allowed: &Finding) -> bool {
-    matches!(allowed.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
+pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
+    matches!(condition.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
 }
 
 /// Returns the `InjectionAllowed` condition. Problems that affect every pod take precedence.
-pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
-    let not = |reason, message: String| Finding::new(INJECTION_ALLOWED, false, reason, message);
-    let fine = |reason, message: &str| Finding::new(INJECTION_ALLOWED, true, reason, message);
-    if !circumstances.about_pods {
-        return fine("Allowed", "no pod uses this GroupMember");
+pub fn allowed_condition(inputs: &InjectionInputs<'_>) -> ConditionUpdate {
+    let deny =
+        |reason, message: String| ConditionUpdate::new(INJECTION_ALLOWED, false, reason, message);
+    let allow =
+        |reason, message: &str| ConditionUpdate::new(INJECTION_ALLOWED, true, reason, message);
+    if !inputs.applies_to_pods {
+        return allow("Allowed", "no pod uses this GroupMember");
     }
-    if let Some(namespace) = circumstances.namespace {
+    if let Some(namespace) = inputs.namespace {
         let value = |label: &str| namespace.get(label).map(String::as_str);
         if !labels::has_injection(namespace) {
             let message = format!(
@@ -48,44 +50,44 @@ pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
                 labels::INJECTION,
                 labels::ENABLED
             );
-            return not("WebhookDisabled", message);
+            return deny("WebhookDisabled", message);
         }
         if let Some(level @ ("baseline" | "restricted")) = value(POD_SECURITY)
-            && !circumstances.on_node
+            && !inputs.on_node
         {
             let message = format!(
                 "the namespace enforces pod security level '{level}', which forbids the capability NET_ADMIN that a sidecar needs; set `placement: Node` in the GroupMember, or '{POD_SECURITY}: privileged'"
             );
-            return not("PodSecurityForbids", message);
+            return deny("PodSecurityForbids", message);
         }
     }
-    if circumstances.on_node && !circumstances.node_agents {
-        return not("NoNodeAgent", super::NO_NODE_AGENT.to_owned());
+    if inputs.on_node && !inputs.node_agents {
+        return deny("NoNodeAgent", super::NO_NODE_AGENT.to_owned());
     }
-    if circumstances.no_tun_device > 0 {
+    if inputs.no_tun_device > 0 {
         let message = format!(
             "{} found no TUN device; the node must have /dev/net/tun and the container runtime must allow access to it",
-            pods(circumstances.no_tun_device)
+            format_pod_count(inputs.no_tun_device)
         );
-        return not("NoTunDevice", message);
+        return deny("NoTunDevice", message);
     }
-    if circumstances.host_network > 0 {
+    if inputs.host_network > 0 {
         let message = format!(
             "{} on the host network, without a sidecar: their traffic is not encrypted; if this is intended, label them `{}: {}`",
-            pods(circumstances.host_network),
+            format_pod_count(inputs.host_network),
             labels::INJECT,
             labels::DISABLED
         );
-        return not("HostNetwork", message);
+        return deny("HostNetwork", message);
     }
-    if !circumstances.webhook {
+    if !inputs.webhook {
         let message = "the admission webhook is disabled: only pods whose manifests include the sidecar become members";
-        return fine("Manual", message);
+        return allow("Manual", message);
     }
-    fine("Allowed", "new pods get a sidecar")
+    allow("Allowed", "new pods get a sidecar")
 }
 
-fn pods(count: usize) -> String {
+fn format_pod_count(count: usize) -> String {
     if count == 1 {
         "1 pod".to_owned()
     } else {
@@ -105,24 +107,24 @@ mod tests {
     }
 
     #[test]
-    fn what_concerns_every_pod_comes_before_what_concerns_some() {
-        let open = namespace(&[(labels::INJECTION, "enabled")]);
-        let closed = namespace(&[]);
+    fn namespace_problems_take_precedence_over_pod_problems() {
+        let enabled = namespace(&[(labels::INJECTION, "enabled")]);
+        let unlabelled = namespace(&[]);
         let strict = namespace(&[(labels::INJECTION, "enabled"), (POD_SECURITY, "restricted")]);
         let permissive = namespace(&[(labels::INJECTION, "enabled"), (POD_SECURITY, "privileged")]);
         for (namespace, webhook, host_network, no_tun_device, expected) in [
-            (Some(&open), true, 0, 0, "Allowed"),
+            (Some(&enabled), true, 0, 0, "Allowed"),
             (Some(&permissive), true, 0, 0, "Allowed"),
             (None, true, 0, 0, "Allowed"),
-            (Some(&open), false, 0, 0, "Manual"),
-            (Some(&open), true, 2, 0, "HostNetwork"),
-            (Some(&open), true, 2, 1, "NoTunDevice"),
+            (Some(&enabled), false, 0, 0, "Manual"),
+            (Some(&enabled), true, 2, 0, "HostNetwork"),
+            (Some(&enabled), true, 2, 1, "NoTunDevice"),
             (Some(&strict), true, 2, 1, "PodSecurityForbids"),
-            (Some(&closed), true, 2, 1, "WebhookDisabled"),
-            (Some(&closed), false, 0, 0, "WebhookDisabled"),
+            (Some(&unlabelled), true, 2, 1, "WebhookDisabled"),
+            (Some(&unlabelled), false, 0, 0, "WebhookDisabled"),
         ] {
-            let circumstances = Circumstances {
-                about_pods: true,
+            let inputs = InjectionInputs {
+                applies_to_pods: true,
                 on_node: false,
                 node_agents: false,
                 namespace,
@@ -130,24 +132,24 @@ mod tests {
                 host_network,
                 no_tun_device,
             };
-            let found = allowed(&circumstances);
-            assert_eq!(found.reason, expected);
+            let condition = allowed_condition(&inputs);
+            assert_eq!(condition.reason, expected);
             assert_eq!(
-                found.holds,
+                condition.status,
                 ["Allowed", "Manual"].contains(&expected).into()
             );
-            let of_gateway = allowed(&Circumstances {
-                about_pods: false,
-                ..circumstances
+            let for_gateway = allowed_condition(&InjectionInputs {
+                applies_to_pods: false,
+                ..inputs
             });
-            assert_eq!(of_gateway.holds, true.into(), "{of_gateway:?}");
+            assert_eq!(for_gateway.status, true.into(), "{for_gateway:?}");
             let on_node = |node_agents| {
-                let circumstances = Circumstances {
+                let inputs = InjectionInputs {
                     on_node: true,
                     node_agents,
-                    ..circumstances
+                    ..inputs
                 };
-                allowed(&circumstances).reason
+                allowed_condition(&inputs).reason
             };
             if expected == "PodSecurityForbids" {
                 assert_eq!(

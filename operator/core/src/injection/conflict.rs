@@ -4,7 +4,7 @@ use crds::policy::{Action, Rule};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlacement};
 
 use super::Catalog;
-use crate::expand::{both_ways, overlap};
+use crate::expand::{expand_rule, rules_overlap};
 use crate::rejection::Rejection;
 use crate::selection::name;
 use crate::sharing::GroupKey;
@@ -35,7 +35,7 @@ pub enum Conflict {
     #[error(
         "GroupMembers `{one}` and `{other}` reference groups with the same `groupID` {number}, which must be unique within a pod; select the pod with only one of them"
     )]
-    SameNumber {
+    SameGroupId {
         one: String,
         other: String,
         number: i32,
@@ -44,7 +44,7 @@ pub enum Conflict {
     #[error(
         "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which applies to the whole pod; make them equal"
     )]
-    Setting {
+    SettingMismatch {
         one: String,
         other: String,
         field: &'static str,
@@ -61,10 +61,10 @@ pub enum Conflict {
 }
 
 /// Returns the first conflict that prevents `members` from being combined in one pod.
-pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Conflict> {
+pub fn find_conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Conflict> {
     let mut groups: Vec<(&GroupMember, &GetVpnGroup)> = Vec::new();
     for member in members {
-        let group = match catalog.check(member) {
+        let group = match catalog.resolve_group(member) {
             Ok(group) => group,
             Err(conflict) => return Some(conflict),
         };
@@ -85,7 +85,7 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
         })
     };
     for ((one, one_group), (other, other_group)) in pairs() {
-        if GroupKey::of_member(one) == GroupKey::of_member(other) {
+        if GroupKey::from_member(one) == GroupKey::from_member(other) {
             return Some(Conflict::SameGroup {
                 one: name(one),
                 other: name(other),
@@ -93,14 +93,14 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
             });
         }
         if one_group.spec.group_id == other_group.spec.group_id {
-            return Some(Conflict::SameNumber {
+            return Some(Conflict::SameGroupId {
                 one: name(one),
                 other: name(other),
                 number: one_group.spec.group_id,
             });
         }
-        if let Some(field) = differing(one, other) {
-            return Some(Conflict::Setting {
+        if let Some(field) = find_differing_field(one, other) {
+            return Some(Conflict::SettingMismatch {
                 one: name(one),
                 other: name(other),
                 field,
@@ -110,19 +110,22 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
     if groups.len() < 2 {
         return None;
     }
-    let permits: Vec<(String, Vec<Rule>)> = groups
+    let group_rules: Vec<(String, Vec<Rule>)> = groups
         .iter()
-        .map(|(_, group)| permits(group, catalog))
+        .map(|(_, group)| permit_rules(group, catalog))
         .collect();
-    for (index, (one, rules)) in permits.iter().enumerate() {
-        for (other, others) in permits.iter().skip(index + 1) {
+    for (index, (one, rules)) in group_rules.iter().enumerate() {
+        for (other, other_rules) in group_rules.iter().skip(index + 1) {
             for rule in rules {
-                if let Some(same) = others.iter().find(|same| overlap(rule, same)) {
+                if let Some(other_rule) = other_rules
+                    .iter()
+                    .find(|other_rule| rules_overlap(rule, other_rule))
+                {
                     return Some(Conflict::Overlap {
                         one: one.clone(),
                         one_rule: rule.name.clone(),
                         other: other.clone(),
-                        other_rule: same.name.clone(),
+                        other_rule: other_rule.name.clone(),
                     });
                 }
             }
@@ -132,7 +135,7 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
 }
 
 /// Returns the first pod-wide field in which two GroupMembers differ.
-fn differing(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
+fn find_differing_field(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
     let (one, other) = (&one.spec, &other.spec);
     let sorted = |interfaces: &[String]| {
         let mut interfaces = interfaces.to_vec();
@@ -162,14 +165,14 @@ fn differing(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
 
 /// Returns the group's name and its permit rules, including mirror rules. Invalid rules are
 /// skipped, because they encrypt nothing.
-fn permits(group: &GetVpnGroup, catalog: &Catalog<'_>) -> (String, Vec<Rule>) {
-    let group = GroupKey::of(group);
+fn permit_rules(group: &GetVpnGroup, catalog: &Catalog<'_>) -> (String, Vec<Rule>) {
+    let group = GroupKey::from_group(group);
     let rules = catalog
         .associations
         .iter()
-        .filter(|association| GroupKey::of_association(association) == group)
+        .filter(|association| GroupKey::from_association(association) == group)
         .flat_map(|association| &association.spec.rules)
-        .flat_map(|rule| both_ways(rule).unwrap_or_default())
+        .flat_map(|rule| expand_rule(rule).unwrap_or_default())
         .filter(|rule| rule.action == Action::Permit)
         .collect();
     (group.name.to_owned(), rules)

@@ -5,16 +5,16 @@ use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Catalog;
-use crate::group::age;
+use crate::group::creation_order_key;
 use crate::group_member::pods::containers;
-use crate::selection::{belongs, name};
+use crate::selection::{has_membership_label, name};
 
 /// The GroupMembers that apply to a running pod, and those that cannot.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Joined<'a> {
+pub struct PodMemberships<'a> {
     pub members: Vec<&'a GroupMember>,
     /// The GroupMembers that select the pod but whose groups it cannot join, oldest first.
-    pub left_out: Vec<&'a GroupMember>,
+    pub skipped: Vec<&'a GroupMember>,
 }
 
 /// Determines which of the GroupMembers that currently select `pod` apply to it.
@@ -22,27 +22,31 @@ pub struct Joined<'a> {
 /// The GroupMembers that the pod was injected for always apply. The rest are added, oldest first,
 /// if the pod can join their groups without being recreated. A misconfigured GroupMember must not
 /// affect the pod's other groups.
-pub fn joined<'a>(pod: &Pod, chosen: &[&'a GroupMember], catalog: &Catalog<'_>) -> Joined<'a> {
-    let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = chosen
+pub fn resolve_memberships<'a>(
+    pod: &Pod,
+    selecting: &[&'a GroupMember],
+    catalog: &Catalog<'_>,
+) -> PodMemberships<'a> {
+    let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = selecting
         .iter()
-        .partition(|member| belongs(pod, &name(member)));
-    later.sort_by_cached_key(|member| age(&member.metadata));
-    let mut left_out = Vec::new();
+        .partition(|member| has_membership_label(pod, &name(member)));
+    later.sort_by_cached_key(|member| creation_order_key(&member.metadata));
+    let mut skipped = Vec::new();
     for member in later {
-        let joins = catalog.group_of(member).is_some_and(|group| {
+        let can_join = catalog.group_of(member).is_some_and(|group| {
             // The sidecar identifies groups by ID, so the IDs must be unique within a pod.
-            let mut known = members.iter().filter_map(|other| catalog.group_of(other));
-            !known.any(|other| other.spec.group_id == group.spec.group_id)
+            let mut joined_groups = members.iter().filter_map(|other| catalog.group_of(other));
+            !joined_groups.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)
         });
-        if joins {
+        if can_join {
             members.push(member);
         } else {
-            left_out.push(member);
+            skipped.push(member);
         }
     }
     members.sort_by_key(|member| name(member));
-    Joined { members, left_out }
+    PodMemberships { members, skipped }
 }
 
 /// Returns whether the pod can obtain credentials for `group`. Certificates are issued at runtime,
@@ -52,9 +56,9 @@ fn can_authenticate(pod: &Pod, group: &GetVpnGroup) -> bool {
         return true;
     }
     let name = group.metadata.name.as_deref().unwrap_or_default();
-    let place = format!("{PRE_SHARED_KEY_DIRECTORY}/{name}");
+    let mount_path = format!("{PRE_SHARED_KEY_DIRECTORY}/{name}");
     containers(pod)
         .filter(|container| container.name == CONTAINER)
         .flat_map(|container| container.volume_mounts.iter().flatten())
-        .any(|mount| mount.mount_path == place)
+        .any(|mount| mount.mount_path == mount_path)
 }

@@ -19,16 +19,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
 use crate::lists::join;
-use crate::selection::{self, PodLabels, Selectors, takes_part};
+use crate::selection::{self, PodLabels, SelectorIndex, is_injectable};
 use crate::sharing::{self, GroupKey};
 use crate::{fingerprint, labels, protection};
 
-pub use allowed::{Circumstances, admits_pods, allowed};
-pub use conflict::{Conflict, conflict};
-pub use joining::{Joined, joined};
-pub use on_node::{joining, leaving};
-pub use patch::Addition;
-pub use sidecar::{Defect, OperatorIdentity, Template, TunDevice, defect};
+pub use allowed::{InjectionInputs, allowed_condition, can_inject_pods};
+pub use conflict::{Conflict, find_conflict};
+pub use joining::{PodMemberships, resolve_memberships};
+pub use on_node::{join_patch, leave_patch};
+pub use patch::AddOperation;
+pub use sidecar::{OperatorIdentity, SidecarDefect, Template, TunDevice, find_sidecar_defect};
 
 /// Manifests of the ValidatingAdmissionPolicies and bindings that check the requests that the
 /// webhook does not see.
@@ -52,7 +52,7 @@ pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 /// scan.
 #[derive(Clone, Debug)]
 pub struct Catalog<'a> {
-    pub members: Selectors<'a>,
+    pub members: SelectorIndex<'a>,
     groups: BTreeMap<GroupKey<'a>, &'a GetVpnGroup>,
     associations: Vec<&'a SecurityAssociation>,
 }
@@ -64,7 +64,7 @@ impl<'a> Catalog<'a> {
         members: &'a [impl Borrow<GroupMember>],
     ) -> Self {
         let catalog = Self {
-            members: Selectors::new(members.iter().map(Borrow::borrow)),
+            members: SelectorIndex::new(members.iter().map(Borrow::borrow)),
             groups: BTreeMap::new(),
             associations: Vec::new(),
         };
@@ -80,7 +80,7 @@ impl<'a> Catalog<'a> {
     ) -> Self {
         let groups = groups.iter().map(Borrow::borrow);
         self.groups
-            .extend(groups.map(|group| (GroupKey::of(group), group)));
+            .extend(groups.map(|group| (GroupKey::from_group(group), group)));
         self.associations
             .extend(associations.iter().map(Borrow::borrow));
         self
@@ -89,20 +89,20 @@ impl<'a> Catalog<'a> {
     /// Returns the group that a GroupMember references, if the group exists and allows the
     /// GroupMember.
     pub fn group_of(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
-        self.check(member).ok()
+        self.resolve_group(member).ok()
     }
 
     /// Like [`Self::group_of`], but returns the reason on failure.
-    pub fn check(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
-        let wanted = GroupKey::of_member(member);
+    pub fn resolve_group(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
+        let key = GroupKey::from_member(member);
         let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
-        let group = groups.get(&wanted).copied();
-        if sharing::is_foreign(member) {
-            return sharing::check(member, group).map_err(Conflict::NotAllowed);
+        let group = groups.get(&key).copied();
+        if sharing::is_cross_namespace(member) {
+            return sharing::check_cross_namespace_ref(member, group).map_err(Conflict::NotAllowed);
         }
         group.ok_or_else(|| Conflict::NoGroup {
             member: selection::name(member),
-            group: wanted.name.to_owned(),
+            group: key.name.to_owned(),
         })
     }
 
@@ -123,19 +123,19 @@ pub enum Decision {
     Inject(Injection),
     /// The pod is admitted without a sidecar, and users are warned.
     Skip {
-        notice: Notice,
+        notice: InjectionFailure,
         /// A patch that marks the skipped pod, so that the GroupMember's status can count it.
-        patch: Vec<Addition>,
+        patch: Vec<AddOperation>,
     },
     /// The pod is denied admission.
-    Refuse(Notice),
+    Reject(InjectionFailure),
 }
 
 /// The patch and warnings for a pod that is injected.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Injection {
     /// JSON Patch operations, applied in order.
-    pub patch: Vec<Addition>,
+    pub patch: Vec<AddOperation>,
     /// Names of the GroupMembers that the pod belongs to.
     pub members: Vec<String>,
     /// Admission warnings for the user, each at most 120 characters long.
@@ -144,7 +144,7 @@ pub struct Injection {
 
 /// An explanation of why a pod was not injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
+pub struct InjectionFailure {
     pub reason: Reason,
     /// A description of the problem and its remedy.
     pub message: String,
@@ -208,9 +208,9 @@ impl Reason {
 /// until the namespace's GroupMember exists.
 pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     match decide(pod, catalog, template) {
-        Decision::NotSelected if catalog.members.named(protection::MEMBER).is_none() => {
+        Decision::NotSelected if catalog.members.get(protection::DEFAULT_MEMBER).is_none() => {
             let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
-            refuse(Reason::NotProtected, message, &[])
+            reject(Reason::NotProtected, message, &[])
         }
         decision => decision,
     }
@@ -220,13 +220,13 @@ pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template)
 /// `catalog`.
 pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     let (Some(own_labels), Some(annotations)) = (
-        strings(pod, "/metadata/labels"),
-        strings(pod, "/metadata/annotations"),
+        string_map_at(pod, "/metadata/labels"),
+        string_map_at(pod, "/metadata/annotations"),
     ) else {
         let message = "`metadata.labels` and `metadata.annotations` must be maps of strings";
-        return refuse(Reason::Malformed, message, &[]);
+        return reject(Reason::Malformed, message, &[]);
     };
-    let is_list = |place: &str| match pod.pointer(place) {
+    let is_list = |pointer: &str| match pod.pointer(pointer) {
         None | Some(Value::Null | Value::Array(_)) => true,
         Some(_) => false,
     };
@@ -235,142 +235,147 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         || !is_list("/spec/volumes")
     {
         let message = "`spec` must be an object, and `initContainers` and `volumes` must be lists";
-        return refuse(Reason::Malformed, message, &[]);
+        return reject(Reason::Malformed, message, &[]);
     }
     let pod_labels = PodLabels {
         labels: &own_labels,
         annotations: &annotations,
     };
-    if !takes_part(pod_labels) {
+    if !is_injectable(pod_labels) {
         return Decision::NotSelected;
     }
-    let members = match catalog.members.of_pod(pod_labels) {
+    let members = match catalog.members.members_for_pod(pod_labels) {
         Ok(members) if members.is_empty() => return Decision::NotSelected,
         Ok(members) => members,
         Err(unknown) => {
-            let named = pod_labels.named().into_iter();
-            let known: Vec<_> = named
-                .filter_map(|name| catalog.members.named(name))
-                .collect();
-            return refuse(Reason::UnknownGroupMember, unknown, &known);
+            let named = pod_labels.annotated_members().into_iter();
+            let known: Vec<_> = named.filter_map(|name| catalog.members.get(name)).collect();
+            return reject(Reason::UnknownGroupMember, unknown, &known);
         }
     };
-    if let Some(outsider) = outsider(pod, &annotations, &members) {
+    if let Some(outsider) = decide_unsupported_pod(pod, &annotations, &members) {
         return outsider;
     }
-    if let Some(conflict) = conflict(&members, catalog) {
+    if let Some(conflict) = find_conflict(&members, catalog) {
         let reason = match conflict {
             Conflict::NoGroup { .. } => Reason::GroupNotFound,
             Conflict::NotAllowed(_) => Reason::NotAllowed,
             _ => Reason::ConflictingMembers,
         };
-        return refuse(reason, conflict, &members);
+        return reject(reason, conflict, &members);
     }
-    if on_node::is_wanted(&members) {
+    if on_node::has_node_placement(&members) {
         if !template.node_agents {
-            return refuse(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
+            return reject(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
         }
-        return inject(on_node::additions(pod, &members, template), &members);
+        return inject(on_node::build_patch(pod, &members, template), &members);
     }
-    if template.tun == TunDevice::HostPath && is(pod, "/spec/hostUsers", false) {
+    if template.tun == TunDevice::HostPath && bool_field_equals(pod, "/spec/hostUsers", false) {
         let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";
-        return refuse(Reason::UserNamespace, message, &members);
+        return reject(Reason::UserNamespace, message, &members);
     }
-    if let Some((container, volume)) = sidecar::borrower(pod) {
+    if let Some((container, volume)) = sidecar::find_reserved_mount(pod) {
         let message = format!(
             "container `{}` mounts `{}`, which is reserved for the sidecar; give your volume another name",
-            selection::shown(container),
-            selection::shown(volume)
+            selection::sanitize_name(container),
+            selection::sanitize_name(volume)
         );
-        return refuse(Reason::NameTaken, message, &members);
+        return reject(Reason::NameTaken, message, &members);
     }
-    if let Some(volume) = sidecar::foreign_token(pod) {
+    if let Some(volume) = sidecar::find_extra_token_volume(pod) {
         let message = format!(
             "volume `{}` requests a token for the audience `{}`, which is reserved for the sidecar; remove it",
-            selection::shown(volume),
+            selection::sanitize_name(volume),
             crds::pod::TOKEN_AUDIENCE
         );
-        return refuse(Reason::NameTaken, message, &members);
+        return reject(Reason::NameTaken, message, &members);
     }
-    if annotations.contains_key(labels::INJECTED) && sidecar::present(pod) {
-        return match defect(pod) {
+    if annotations.contains_key(labels::INJECTED) && sidecar::is_present(pod) {
+        return match find_sidecar_defect(pod) {
             None => Decision::AlreadyInjected,
-            Some(defect) => refuse(Reason::SidecarAltered, defect, &members),
+            Some(defect) => reject(Reason::SidecarAltered, defect, &members),
         };
     }
-    match patch::additions(pod, &members, catalog, template) {
+    match patch::build_patch(pod, &members, catalog, template) {
         Ok(patch) => inject(patch, &members),
-        Err(taken) => refuse(Reason::NameTaken, taken, &members),
+        Err(taken) => reject(Reason::NameTaken, taken, &members),
     }
 }
 
 /// Wraps `patch` in a decision. An empty patch means that the pod is already injected.
-fn inject(patch: Vec<Addition>, members: &[&GroupMember]) -> Decision {
+fn inject(patch: Vec<AddOperation>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;
     }
     Decision::Inject(Injection {
         patch,
-        members: names(members),
+        members: member_names(members),
         warnings: sidecar::warnings(members),
     })
 }
 
 /// Returns the decision for a pod that cannot have a sidecar: a mirror, host-network or Windows
 /// pod.
-fn outsider(
+fn decide_unsupported_pod(
     pod: &Value,
     annotations: &BTreeMap<String, String>,
     members: &[&GroupMember],
 ) -> Option<Decision> {
-    const MIRROR: &str = "kubernetes.io/config.mirror";
-    if annotations.contains_key(MIRROR) {
+    const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+    if annotations.contains_key(MIRROR_ANNOTATION) {
         let message = format!(
             "no sidecar: this is a static pod; its traffic is not encrypted (GroupMember {})",
-            names(members).join(", ")
+            member_names(members).join(", ")
         );
-        let (notice, patch) = (notice(Reason::MirrorPod, message, members), Vec::new());
+        let (notice, patch) = (
+            injection_failure(Reason::MirrorPod, message, members),
+            Vec::new(),
+        );
         return Some(Decision::Skip { notice, patch });
     }
-    if is(pod, "/spec/hostNetwork", true) {
+    if bool_field_equals(pod, "/spec/hostNetwork", true) {
         let message = format!(
             "no sidecar: the pod uses its node's network; its traffic is not encrypted (GroupMember {})",
-            names(members).join(", ")
+            member_names(members).join(", ")
         );
         let patch = patch::mark_outsider(pod, members);
-        let notice = notice(Reason::HostNetwork, message, members);
+        let notice = injection_failure(Reason::HostNetwork, message, members);
         return Some(Decision::Skip { notice, patch });
     }
-    let windows = |place: &str| pod.pointer(place).and_then(Value::as_str) == Some("windows");
+    let windows = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str) == Some("windows");
     if windows("/spec/os/name") || windows("/spec/nodeSelector/kubernetes.io~1os") {
         let message = format!(
             "there is no sidecar for Windows; label the pod `{}: {}` to run it without encryption",
             labels::INJECT,
             labels::DISABLED
         );
-        return Some(refuse(Reason::Windows, message, members));
+        return Some(reject(Reason::Windows, message, members));
     }
     None
 }
 
 /// Returns whether the boolean at the JSON `pointer` is explicitly set to `expected`.
-fn is(pod: &Value, place: &str, stated: bool) -> bool {
-    pod.pointer(place).and_then(Value::as_bool) == Some(stated)
+fn bool_field_equals(pod: &Value, pointer: &str, expected: bool) -> bool {
+    pod.pointer(pointer).and_then(Value::as_bool) == Some(expected)
 }
 
-fn refuse(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Decision {
-    Decision::Refuse(notice(reason, message, members))
+fn reject(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Decision {
+    Decision::Reject(injection_failure(reason, message, members))
 }
 
-fn notice(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Notice {
-    Notice {
+fn injection_failure(
+    reason: Reason,
+    message: impl ToString,
+    members: &[&GroupMember],
+) -> InjectionFailure {
+    InjectionFailure {
         reason,
         message: message.to_string(),
-        members: names(members),
+        members: member_names(members),
     }
 }
 
-fn names(members: &[&GroupMember]) -> Vec<String> {
+fn member_names(members: &[&GroupMember]) -> Vec<String> {
     members
         .iter()
         .map(|member| selection::name(member))
@@ -379,8 +384,8 @@ fn names(members: &[&GroupMember]) -> Vec<String> {
 
 /// Returns the string map at the JSON `pointer`. Returns an empty map if the field is absent, and
 /// `None` if it has another type.
-fn strings(pod: &Value, place: &str) -> Option<BTreeMap<String, String>> {
-    match pod.pointer(place) {
+fn string_map_at(pod: &Value, pointer: &str) -> Option<BTreeMap<String, String>> {
+    match pod.pointer(pointer) {
         None | Some(Value::Null) => Some(BTreeMap::new()),
         Some(Value::Object(map)) => map
             .iter()
@@ -398,11 +403,11 @@ pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
 
 /// Builds the value of the injection annotation: the GroupMember names, a hash of the injected
 /// content, and the operator version.
-fn record(members: &[String], content: &Value, version: &str) -> String {
+fn injected_annotation(members: &[String], content: &Value, version: &str) -> String {
     // Format the JSON by hand to keep the field order fixed.
     format!(
         "{{\"members\":[{}],\"template\":\"{}\",\"version\":\"{version}\"}}",
         join(members.iter().map(|name| format!("\"{name}\"")), ","),
-        fingerprint::of(content)
+        fingerprint::hash_hex(content)
     )
 }

@@ -10,48 +10,50 @@ use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
-use super::patch::{self, Addition};
-use super::{Catalog, Decision, Template, decide, record, sidecar};
+use super::patch::{self, AddOperation};
+use super::{Catalog, Decision, Template, decide, injected_annotation, sidecar};
 use crate::labels;
 use crate::selection::name;
 
 /// UID of the init container, unless the pod specifies a non-root user.
-const NONROOT: u64 = 65_532;
+const NONROOT_UID: u64 = 65_532;
 
 /// Returns whether `members` use `placement: Node`. All GroupMembers of a pod have the same
 /// placement.
-pub(super) fn is_wanted(members: &[&GroupMember]) -> bool {
+pub(super) fn has_node_placement(members: &[&GroupMember]) -> bool {
     members
         .iter()
         .any(|member| member.spec.placement == MemberPlacement::Node)
 }
 
 /// Returns the labels and the annotations for a pod that belongs to `members`.
-fn marks(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
-    let told = sidecar::beginning(members);
-    let told = serde_json::to_string(&told).expect("the node member config has only string keys");
+fn labels_and_annotations(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
+    let config = sidecar::bootstrap_config(members);
+    let config =
+        serde_json::to_string(&config).expect("the node member config has only string keys");
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
     let annotations = vec![
         (
             labels::INJECTED.to_owned(),
-            record(&names, &json!(told), version),
+            injected_annotation(&names, &json!(config), version),
         ),
-        (ANNOTATION.to_owned(), told),
+        (ANNOTATION.to_owned(), config),
     ];
-    [patch::own_labels(&names), annotations]
+    [patch::member_labels(&names), annotations]
 }
 
 /// Returns the merge patch that makes a running pod a member. Returns `None` unless the webhook
 /// would inject the pod with `placement: Node`.
-pub fn joining(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
+pub fn join_patch(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
     let Decision::Inject(injection) = decide(&json!(pod), catalog, template) else {
         return None;
     };
     let members = injection.members.iter();
-    let members: Vec<_> = members.filter_map(|it| catalog.members.named(it)).collect();
-    let [labels, annotations] = marks(&members, &template.version)
-        .map(|marks| marks.into_iter().map(|(key, value)| (key, json!(value))));
-    is_wanted(&members).then(|| metadata(pod, labels.collect(), annotations.collect()))
+    let members: Vec<_> = members.filter_map(|it| catalog.members.get(it)).collect();
+    let [labels, annotations] = labels_and_annotations(&members, &template.version)
+        .map(|entries| entries.into_iter().map(|(key, value)| (key, json!(value))));
+    has_node_placement(&members)
+        .then(|| metadata_patch(pod, labels.collect(), annotations.collect()))
 }
 
 /// Returns the merge patch that ends a running pod's membership, or `None` unless the pod has opted
@@ -59,23 +61,28 @@ pub fn joining(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<
 ///
 /// Losing all GroupMembers is not enough, because an accidental deletion must not disable
 /// encryption.
-pub fn leaving(pod: &Pod) -> Option<Value> {
-    let own = pod.metadata.labels.as_ref()?;
+pub fn leave_patch(pod: &Pod) -> Option<Value> {
+    let pod_labels = pod.metadata.labels.as_ref()?;
     let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
-    if !is_on_node || own.get(labels::INJECT)? != labels::DISABLED {
+    if !is_on_node || pod_labels.get(labels::INJECT)? != labels::DISABLED {
         return None;
     }
-    let is_ours = |label: &&String| *label == labels::ROLE || labels::member_of(label).is_some();
-    let gone = own
+    let is_member_label =
+        |label: &&String| *label == labels::ROLE || labels::parse_membership_key(label).is_some();
+    let removed = pod_labels
         .keys()
-        .filter(is_ours)
+        .filter(is_member_label)
         .map(|it| (it.clone(), Value::Null));
     let annotations = [labels::INJECTED, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
-    Some(metadata(pod, gone.collect(), Map::from_iter(annotations)))
+    Some(metadata_patch(
+        pod,
+        removed.collect(),
+        Map::from_iter(annotations),
+    ))
 }
 
 /// Builds a metadata merge patch that applies only if the pod's `resourceVersion` is unchanged.
-fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Value>) -> Value {
+fn metadata_patch(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Value>) -> Value {
     json!({ "metadata": {
         "resourceVersion": pod.metadata.resource_version,
         "labels": labels,
@@ -84,29 +91,29 @@ fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Valu
 }
 
 /// Returns the JSON Patch for a new pod. The patch is empty if the pod is already injected.
-pub(super) fn additions(
+pub(super) fn build_patch(
     pod: &Value,
     members: &[&GroupMember],
     template: &Template,
-) -> Vec<Addition> {
-    let [labels, annotations] = marks(members, &template.version);
-    let nodes = [(NODE_LABEL.to_owned(), READY.to_owned())];
+) -> Vec<AddOperation> {
+    let [labels, annotations] = labels_and_annotations(members, &template.version);
+    let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
     let mut patch = Vec::new();
-    for (place, entries) in [
+    for (pointer, entries) in [
         ("/metadata/labels", labels),
         ("/metadata/annotations", annotations),
-        ("/spec/nodeSelector", nodes.to_vec()),
+        ("/spec/nodeSelector", node_selector.to_vec()),
     ] {
-        let there = pod.pointer(place);
+        let existing = pod.pointer(pointer);
         let missing = entries
             .into_iter()
-            .filter(|(key, value)| there.and_then(|all| all.get(key)) != Some(&json!(value)));
+            .filter(|(key, value)| existing.and_then(|all| all.get(key)) != Some(&json!(value)));
         let missing: Vec<_> = missing.collect();
         if !missing.is_empty() {
-            patch::put(&mut patch, pod, place, missing);
+            patch::insert_entries(&mut patch, pod, pointer, missing);
         }
     }
-    let mut containers = sidecar::list(pod, "/spec/initContainers").iter();
+    let mut containers = sidecar::array_at(pod, "/spec/initContainers").iter();
     if !containers.any(|it| sidecar::name_of(it) == WAIT_CONTAINER) {
         patch::insert_first(
             &mut patch,
@@ -116,7 +123,7 @@ pub(super) fn additions(
         );
     }
     let gate = json!({ "conditionType": READINESS_GATE });
-    if !sidecar::list(pod, "/spec/readinessGates").contains(&gate) {
+    if !sidecar::array_at(pod, "/spec/readinessGates").contains(&gate) {
         patch::append(&mut patch, pod, "/spec/readinessGates", vec![gate]);
     }
     patch
@@ -149,7 +156,7 @@ fn wait_container(pod: &Value, template: &Template) -> Value {
         "env": [{ "name": WAIT_VARIABLE, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } } }],
         "resources": resources,
         "securityContext": {
-            "runAsUser": user.unwrap_or(NONROOT),
+            "runAsUser": user.unwrap_or(NONROOT_UID),
             "runAsNonRoot": true,
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,

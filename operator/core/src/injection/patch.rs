@@ -4,7 +4,7 @@ use crds::v1alpha1::GroupMember;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Catalog, Template, record, sidecar};
+use super::{Catalog, Template, injected_annotation, sidecar};
 use crate::labels;
 use crate::selection::name;
 
@@ -12,13 +12,13 @@ use crate::selection::name;
 /// object field at `path`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "op", rename = "add")]
-pub struct Addition {
+pub struct AddOperation {
     /// The target location, as a JSON Pointer (RFC 6901).
     pub path: String,
     pub value: Value,
 }
 
-impl Addition {
+impl AddOperation {
     fn new(path: impl Into<String>, value: impl Into<Value>) -> Self {
         Self {
             path: path.into(),
@@ -32,13 +32,13 @@ impl Addition {
 /// # Errors
 /// Returns a message for the user if the pod already uses a container or volume name that the
 /// sidecar needs.
-pub(super) fn additions(
+pub(super) fn build_patch(
     pod: &Value,
     members: &[&GroupMember],
     catalog: &Catalog<'_>,
     template: &Template,
-) -> Result<Vec<Addition>, String> {
-    if sidecar::present(pod) {
+) -> Result<Vec<AddOperation>, String> {
+    if sidecar::is_present(pod) {
         return Err(format!(
             "the pod already has a container `{}`, a name reserved for the sidecar; rename the container",
             crds::pod::CONTAINER
@@ -48,17 +48,17 @@ pub(super) fn additions(
     let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
     let container = sidecar::container(members, catalog, template, mounts);
     // If another webhook removed the sidecar container, the sidecar's volumes may still be present.
-    let again = pod["metadata"]["annotations"]
+    let is_reinjection = pod["metadata"]["annotations"]
         .get(labels::INJECTED)
         .is_some();
-    let taken = |volume: &&Value| {
-        let theirs = sidecar::list(pod, "/spec/volumes");
-        theirs
+    let name_in_use = |volume: &&Value| {
+        let existing = sidecar::array_at(pod, "/spec/volumes");
+        existing
             .iter()
             .any(|other| other.get("name") == volume.get("name"))
     };
-    if let Some(volume) = volumes.iter().find(taken)
-        && !again
+    if let Some(volume) = volumes.iter().find(name_in_use)
+        && !is_reinjection
     {
         return Err(format!(
             "the pod already has a volume {}, a name reserved for the sidecar; rename the volume",
@@ -67,26 +67,32 @@ pub(super) fn additions(
     }
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
     let content = json!([container, volumes]);
-    let annotation = record(&names, &content, &template.version);
+    let annotation = injected_annotation(&names, &content, &template.version);
 
     let mut patch = Vec::new();
     insert_first(&mut patch, pod, "/spec/initContainers", container);
-    let missing = volumes.iter().filter(|volume| !taken(volume)).cloned();
+    let missing = volumes
+        .iter()
+        .filter(|volume| !name_in_use(volume))
+        .cloned();
     append(&mut patch, pod, "/spec/volumes", missing.collect());
-    put(&mut patch, pod, "/metadata/labels", own_labels(&names));
+    insert_entries(&mut patch, pod, "/metadata/labels", member_labels(&names));
     let annotations = vec![
         (labels::INJECTED.to_owned(), annotation),
-        (labels::SAFE_TO_EVICT.to_owned(), evictable(pod, &volumes)),
+        (
+            labels::SAFE_TO_EVICT.to_owned(),
+            safe_to_evict_volumes(pod, &volumes),
+        ),
     ];
-    put(&mut patch, pod, "/metadata/annotations", annotations);
+    insert_entries(&mut patch, pod, "/metadata/annotations", annotations);
     Ok(patch)
 }
 
 /// Returns the labels for a pod that belongs to the GroupMembers `names`.
-pub(super) fn own_labels(names: &[String]) -> Vec<(String, String)> {
+pub(super) fn member_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names
         .iter()
-        .map(|name| (labels::membership(name), String::new()));
+        .map(|name| (labels::membership_key(name), String::new()));
     let role = (labels::ROLE.to_owned(), labels::MEMBER.to_owned());
     memberships.chain([role]).collect()
 }
@@ -94,17 +100,20 @@ pub(super) fn own_labels(names: &[String]) -> Vec<(String, String)> {
 /// Returns the value of the cluster autoscaler's safe-to-evict annotation: the volumes already
 /// listed, plus the sidecar's local volumes. The sidecar stores nothing that should block a
 /// scale-down.
-fn evictable(pod: &Value, volumes: &[Value]) -> String {
-    let stated = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
-    let stated = stated.as_str().unwrap_or_default();
-    let mut names: Vec<&str> = stated.split(',').filter(|name| !name.is_empty()).collect();
+fn safe_to_evict_volumes(pod: &Value, volumes: &[Value]) -> String {
+    let existing = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
+    let existing = existing.as_str().unwrap_or_default();
+    let mut names: Vec<&str> = existing
+        .split(',')
+        .filter(|name| !name.is_empty())
+        .collect();
     let is_local = |volume: &&Value| {
         ["emptyDir", "hostPath"]
             .iter()
             .any(|kind| volume.get(kind).is_some())
     };
-    let ours = volumes.iter().filter(is_local).map(sidecar::name_of);
-    for name in ours {
+    let sidecar_volumes = volumes.iter().filter(is_local).map(sidecar::name_of);
+    for name in sidecar_volumes {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -114,54 +123,67 @@ fn evictable(pod: &Value, volumes: &[Value]) -> String {
 
 /// Returns the patch that labels a pod as an outsider, so that the GroupMembers that select the pod
 /// can count it.
-pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<Addition> {
+pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<AddOperation> {
     let mut patch = Vec::new();
     let role = pod["metadata"]["labels"][labels::ROLE].as_str();
     if role != Some(labels::OUTSIDER) && !members.is_empty() {
         let label = vec![(labels::ROLE.to_owned(), labels::OUTSIDER.to_owned())];
-        put(&mut patch, pod, "/metadata/labels", label);
+        insert_entries(&mut patch, pod, "/metadata/labels", label);
     }
     patch
 }
 
 /// Returns whether `pod` has a non-null value at the JSON `pointer`.
-fn exists(pod: &Value, place: &str) -> bool {
-    pod.pointer(place).is_some_and(|value| !value.is_null())
+fn exists(pod: &Value, pointer: &str) -> bool {
+    pod.pointer(pointer).is_some_and(|value| !value.is_null())
 }
 
-pub(super) fn insert_first(patch: &mut Vec<Addition>, pod: &Value, place: &str, value: Value) {
-    patch.push(if exists(pod, place) {
-        Addition::new(format!("{place}/0"), value)
+pub(super) fn insert_first(
+    patch: &mut Vec<AddOperation>,
+    pod: &Value,
+    pointer: &str,
+    value: Value,
+) {
+    patch.push(if exists(pod, pointer) {
+        AddOperation::new(format!("{pointer}/0"), value)
     } else {
-        Addition::new(place, vec![value])
+        AddOperation::new(pointer, vec![value])
     });
 }
 
-pub(super) fn append(patch: &mut Vec<Addition>, pod: &Value, place: &str, values: Vec<Value>) {
-    if exists(pod, place) {
-        let at_end = |value| Addition::new(format!("{place}/-"), value);
+pub(super) fn append(
+    patch: &mut Vec<AddOperation>,
+    pod: &Value,
+    pointer: &str,
+    values: Vec<Value>,
+) {
+    if exists(pod, pointer) {
+        let at_end = |value| AddOperation::new(format!("{pointer}/-"), value);
         patch.extend(values.into_iter().map(at_end));
     } else if !values.is_empty() {
-        patch.push(Addition::new(place, values));
+        patch.push(AddOperation::new(pointer, values));
     }
 }
 
-pub(super) fn put(
-    patch: &mut Vec<Addition>,
+pub(super) fn insert_entries(
+    patch: &mut Vec<AddOperation>,
     pod: &Value,
-    place: &str,
+    pointer: &str,
     entries: Vec<(String, String)>,
 ) {
-    if exists(pod, place) {
+    if exists(pod, pointer) {
         for (key, value) in entries {
-            patch.push(Addition::new(format!("{place}/{}", escaped(&key)), value));
+            patch.push(AddOperation::new(
+                format!("{pointer}/{}", escape_pointer_token(&key)),
+                value,
+            ));
         }
     } else {
-        patch.push(Addition::new(place, Value::from_iter(entries)));
+        patch.push(AddOperation::new(pointer, Value::from_iter(entries)));
     }
 }
 
 /// Escapes a key for use in a JSON Pointer (RFC 6901 §3).
-fn escaped(key: &str) -> String {
+fn escape_pointer_token(key: &str) -> String {
     key.replace('~', "~0").replace('/', "~1")
 }

@@ -9,8 +9,8 @@ use crds::v1alpha1::{
 use serde_json::{Map, Value, json};
 
 use super::Catalog;
-use crate::lists::distinct;
-use crate::member::admits_probes;
+use crate::lists::sorted_unique;
+use crate::member::allows_kubelet_probes;
 use crate::sharing::GroupKey;
 use crate::traces::Collector;
 
@@ -23,12 +23,12 @@ const TUN_VOLUME: &str = "getvpn-tun";
 /// Name of the volume with the trace collector's CA bundle.
 const COLLECTOR_VOLUME: &str = "getvpn-collector";
 /// Name prefix of the volume with a group's pre-shared key. The group's name is appended.
-const PRE_SHARED_KEY_VOLUME: &str = "getvpn-psk-";
+const PRE_SHARED_KEY_VOLUME_PREFIX: &str = "getvpn-psk-";
 /// Lifetime of the service account token in seconds. The kubelet renews the token after 80% of its
 /// lifetime.
-const TOKEN_SECONDS: u32 = 3600;
+const TOKEN_LIFETIME_SECONDS: u32 = 3600;
 /// Size limit of the in-memory state volume.
-const STATE_SIZE: &str = "8Mi";
+const STATE_SIZE_LIMIT: &str = "8Mi";
 
 /// Injection settings that apply to all pods.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,7 +58,7 @@ pub struct OperatorIdentity {
     pub name: String,
     /// Fingerprints of the CAs that may issue the endpoint's certificate, now or after the next
     /// rotation.
-    pub authorities: Vec<String>,
+    pub ca_fingerprints: Vec<String>,
 }
 
 /// The mechanism that provides `/dev/net/tun` to the sidecar.
@@ -99,7 +99,7 @@ impl std::str::FromStr for TunDevice {
 /// A modification that stops a sidecar from protecting its pod. The admission policy runs the same
 /// checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Defect {
+pub enum SidecarDefect {
     #[error(
         "the sidecar `getvpn` was removed from `initContainers`; another webhook may have dropped it"
     )]
@@ -121,66 +121,66 @@ pub enum Defect {
 }
 
 /// Returns the first defect of the pod's sidecar, if any.
-pub fn defect(pod: &Value) -> Option<Defect> {
-    let containers = list(pod, "/spec/initContainers");
-    let Some(at) = containers.iter().position(is_ours) else {
-        return Some(Defect::Missing);
+pub fn find_sidecar_defect(pod: &Value) -> Option<SidecarDefect> {
+    let containers = array_at(pod, "/spec/initContainers");
+    let Some(index) = containers.iter().position(is_sidecar) else {
+        return Some(SidecarDefect::Missing);
     };
-    if at != 0 {
-        return Some(Defect::NotFirst);
+    if index != 0 {
+        return Some(SidecarDefect::NotFirst);
     }
-    let container = containers.get(at)?;
+    let container = containers.get(index)?;
     if container.get("restartPolicy").and_then(Value::as_str) != Some("Always") {
-        return Some(Defect::RestartPolicy);
+        return Some(SidecarDefect::RestartPolicy);
     }
-    let added = list(container, "/securityContext/capabilities/add");
+    let added = array_at(container, "/securityContext/capabilities/add");
     if !added.iter().any(|name| name.as_str() == Some("NET_ADMIN")) {
-        return Some(Defect::Capability);
+        return Some(SidecarDefect::Capability);
     }
     let probe = container.get("startupProbe");
     if probe.is_none_or(Value::is_null) {
-        return Some(Defect::StartupProbe);
+        return Some(SidecarDefect::StartupProbe);
     }
     None
 }
 
 /// Returns whether any container of the pod has the sidecar's name.
-pub(super) fn present(pod: &Value) -> bool {
+pub(super) fn is_present(pod: &Value) -> bool {
     ["/spec/initContainers", "/spec/containers"]
         .iter()
-        .any(|place| list(pod, place).iter().any(is_ours))
+        .any(|pointer| array_at(pod, pointer).iter().any(is_sidecar))
 }
 
-fn is_ours(container: &Value) -> bool {
+fn is_sidecar(container: &Value) -> bool {
     name_of(container) == pod::CONTAINER
 }
 
 /// Finds an application container that mounts a sidecar volume, and returns the container and
 /// volume names. Such a mount would expose the member's private key, its token or a pre-shared key.
-pub(super) fn borrower(pod: &Value) -> Option<(&str, &str)> {
+pub(super) fn find_reserved_mount(pod: &Value) -> Option<(&str, &str)> {
     let containers = ["/spec/initContainers", "/spec/containers"]
         .into_iter()
-        .flat_map(|place| list(pod, place))
-        .filter(|container| !is_ours(container));
+        .flat_map(|pointer| array_at(pod, pointer))
+        .filter(|container| !is_sidecar(container));
     containers
         .flat_map(|container| {
-            let mounts = list(container, "/volumeMounts").iter();
+            let mounts = array_at(container, "/volumeMounts").iter();
             mounts.map(move |mount| (name_of(container), name_of(mount)))
         })
         .find(|(_, volume)| {
             [ENROLMENT_VOLUME, STATE_VOLUME].contains(volume)
-                || volume.starts_with(PRE_SHARED_KEY_VOLUME)
+                || volume.starts_with(PRE_SHARED_KEY_VOLUME_PREFIX)
         })
 }
 
 /// Returns the name of a non-sidecar volume that projects an enrolment token. Such a token could be
 /// used to obtain the keys of the pod's groups.
-pub(super) fn foreign_token(pod: &Value) -> Option<&str> {
+pub(super) fn find_extra_token_volume(pod: &Value) -> Option<&str> {
     let has_token = |volume: &&Value| {
-        let mut sources = list(volume, "/projected/sources").iter();
+        let mut sources = array_at(volume, "/projected/sources").iter();
         sources.any(|source| source["serviceAccountToken"]["audience"] == pod::TOKEN_AUDIENCE)
     };
-    let mut names = list(pod, "/spec/volumes")
+    let mut names = array_at(pod, "/spec/volumes")
         .iter()
         .filter(has_token)
         .map(name_of);
@@ -193,27 +193,27 @@ pub(super) fn name_of(value: &Value) -> &str {
 }
 
 /// Returns the array at the JSON `pointer`, or an empty slice if there is none.
-pub(super) fn list<'a>(value: &'a Value, place: &str) -> &'a [Value] {
-    let list = value.pointer(place).and_then(Value::as_array);
+pub(super) fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
+    let list = value.pointer(pointer).and_then(Value::as_array);
     list.map_or(&[], Vec::as_slice)
 }
 
 /// Returns the admission warnings for `members`, each at most 120 characters long.
 pub(super) fn warnings(members: &[&GroupMember]) -> Vec<String> {
     let mut warnings = Vec::new();
-    let open = |member: &&&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
-    if members.iter().find(open).is_some() {
+    let fails_open = |member: &&&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
+    if members.iter().find(fails_open).is_some() {
         warnings.push(
             "getvpn: `failureMode` is 'FailOpen': until the pod has keys its traffic goes unencrypted"
                 .to_owned(),
         );
     }
-    let stated: Vec<&Resources> = members
+    let specified: Vec<&Resources> = members
         .iter()
         .map(|member| &member.spec.sidecar.resources)
         .filter(|resources| !resources.is_empty())
         .collect();
-    if stated.windows(2).any(|pair| pair[0] != pair[1]) {
+    if specified.windows(2).any(|pair| pair[0] != pair[1]) {
         warnings.push(
             "getvpn: the pod's GroupMembers differ in `sidecar.resources`; the first by name is used"
                 .to_owned(),
@@ -256,9 +256,9 @@ pub(super) fn container(
         // The other containers start when this probe succeeds. The probe allows an hour (900
         // attempts of four seconds), because a pod may have to wait for the operator or the key
         // servers.
-        "startupProbe": probe(exec("startup"), 1, 900),
-        "readinessProbe": probe(readiness(members), 5, 2),
-        "livenessProbe": probe(exec("live"), 30, 3),
+        "startupProbe": probe(exec_handler("startup"), 1, 900),
+        "readinessProbe": probe(readiness_handler(members), 5, 2),
+        "livenessProbe": probe(exec_handler("live"), 30, 3),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
@@ -278,12 +278,12 @@ pub(super) fn container(
 fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
     let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
     let mut associations = catalog.associations.iter();
-    let is_joined = |group| members.iter().any(|it| GroupKey::of_member(it) == group);
+    let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
         &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
     } else if associations.any(|it| {
         it.spec.transform.encapsulation == Encapsulation::Esp
-            && is_joined(GroupKey::of_association(it))
+            && is_joined(GroupKey::from_association(it))
     }) {
         &["NET_ADMIN", "NET_RAW"]
     } else {
@@ -306,7 +306,7 @@ pub(super) fn volumes(
             "sources": [
                 { "serviceAccountToken": {
                     "audience": pod::TOKEN_AUDIENCE,
-                    "expirationSeconds": TOKEN_SECONDS,
+                    "expirationSeconds": TOKEN_LIFETIME_SECONDS,
                     "path": pod::TOKEN_FILE,
                 } },
                 { "configMap": { "name": pod::ENROLMENT_CONFIG_MAP, "items": files } },
@@ -315,9 +315,9 @@ pub(super) fn volumes(
     });
     let state = json!({
         "name": STATE_VOLUME,
-        "emptyDir": { "medium": "Memory", "sizeLimit": STATE_SIZE },
+        "emptyDir": { "medium": "Memory", "sizeLimit": STATE_SIZE_LIMIT },
     });
-    let mounted = |volume: Value, path: &str, read_only: bool| {
+    let with_mount = |volume: Value, path: &str, read_only: bool| {
         let mut mount = json!({ "name": volume["name"], "mountPath": path });
         if read_only {
             mount["readOnly"] = json!(true);
@@ -325,23 +325,23 @@ pub(super) fn volumes(
         (volume, mount)
     };
     let mut volumes = vec![
-        mounted(enrolment, pod::ENROLMENT_DIRECTORY, true),
-        mounted(state, pod::STATE_DIRECTORY, false),
+        with_mount(enrolment, pod::ENROLMENT_DIRECTORY, true),
+        with_mount(state, pod::STATE_DIRECTORY, false),
     ];
     if template.tun == TunDevice::HostPath {
         let volume = json!({
             "name": TUN_VOLUME,
             "hostPath": { "path": pod::TUN_DEVICE, "type": "CharDevice" },
         });
-        volumes.push(mounted(volume, pod::TUN_DEVICE, false));
+        volumes.push(with_mount(volume, pod::TUN_DEVICE, false));
     }
     let collector = template.traces.as_ref();
-    if let Some((volume, path)) = collector.and_then(|it| it.volume(COLLECTOR_VOLUME)) {
-        volumes.push(mounted(json!(volume), path, true));
+    if let Some((volume, path)) = collector.and_then(|it| it.ca_volume(COLLECTOR_VOLUME)) {
+        volumes.push(with_mount(json!(volume), path, true));
     }
     for (group, secret) in pre_shared_keys(members, catalog) {
         let volume = json!({
-            "name": format!("{PRE_SHARED_KEY_VOLUME}{group}"),
+            "name": format!("{PRE_SHARED_KEY_VOLUME_PREFIX}{group}"),
             "secret": {
                 "secretName": secret,
                 "defaultMode": 0o400,
@@ -349,7 +349,7 @@ pub(super) fn volumes(
             },
         });
         let path = format!("{}/{group}", pod::PRE_SHARED_KEY_DIRECTORY);
-        volumes.push(mounted(volume, &path, true));
+        volumes.push(with_mount(volume, &path, true));
     }
     volumes
 }
@@ -369,7 +369,7 @@ fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(
 }
 
 /// Returns the settings that the pod's member needs before enrolment.
-pub(super) fn beginning(members: &[&GroupMember]) -> NodeMember {
+pub(super) fn bootstrap_config(members: &[&GroupMember]) -> NodeMember {
     let interfaces = members.iter().flat_map(|member| &member.spec.interfaces);
     let is_open = |member: &&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
     let level = members
@@ -378,37 +378,37 @@ pub(super) fn beginning(members: &[&GroupMember]) -> NodeMember {
         .max_by_key(|level| verbosity(*level))
         .unwrap_or_default();
     NodeMember {
-        interfaces: distinct(interfaces.cloned()),
+        interfaces: sorted_unique(interfaces.cloned()),
         failure_mode: if members.iter().any(is_open) {
             FailureMode::FailOpen
         } else {
             FailureMode::FailClosed
         },
-        log: level.word().to_owned(),
+        log: level.as_str().to_owned(),
     }
 }
 
 fn environment(members: &[&GroupMember], template: &Template) -> Value {
     let field = |name: &str, path: &str| json!({ "name": name, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": path } } });
-    let beginning = beginning(members);
-    let stated = |name: &str, value: &str| json!({ "name": name, "value": value });
+    let bootstrap = bootstrap_config(members);
+    let literal = |name: &str, value: &str| json!({ "name": name, "value": value });
     let mut variables = vec![
         field(pod::POD_NAME, "metadata.name"),
         field(pod::POD_NAMESPACE, "metadata.namespace"),
-        stated(pod::INTERFACES, &beginning.interfaces.join(",")),
-        stated(pod::FAILURE_MODE, beginning.failure_mode.word()),
-        stated("GETVPN_LOG", &beginning.log),
-        stated("GETVPN_LOG_FORMAT", "json"),
+        literal(pod::INTERFACES, &bootstrap.interfaces.join(",")),
+        literal(pod::FAILURE_MODE, bootstrap.failure_mode.as_str()),
+        literal("GETVPN_LOG", &bootstrap.log),
+        literal("GETVPN_LOG_FORMAT", "json"),
     ];
     if let Some(operator) = &template.operator {
-        let authorities = operator.authorities.join(",");
-        variables.push(stated(pod::OPERATOR_AUTHORITIES, &authorities));
-        variables.push(stated(pod::OPERATOR_NAME, &operator.name));
+        let ca_fingerprints = operator.ca_fingerprints.join(",");
+        variables.push(literal(pod::OPERATOR_CA_FINGERPRINTS, &ca_fingerprints));
+        variables.push(literal(pod::OPERATOR_NAME, &operator.name));
     }
     if let Some(collector) = &template.traces {
         let [namespace, name] = [pod::POD_NAMESPACE, pod::POD_NAME].map(|it| format!("$({it})"));
         let traces = collector.environment(&namespace, &name).into_iter();
-        variables.extend(traces.map(|(name, value)| stated(name, &value)));
+        variables.extend(traces.map(|(name, value)| literal(name, &value)));
     }
     Value::Array(variables)
 }
@@ -424,13 +424,16 @@ fn verbosity(level: LogLevel) -> u8 {
 }
 
 fn resources(members: &[&GroupMember], template: &Template) -> Value {
-    let stated = members
+    let specified = members
         .iter()
         .map(|member| &member.spec.sidecar.resources)
         .find(|resources| !resources.is_empty())
         .unwrap_or(&template.resources);
     let mut value = Map::new();
-    for (field, map) in [("limits", &stated.limits), ("requests", &stated.requests)] {
+    for (field, map) in [
+        ("limits", &specified.limits),
+        ("requests", &specified.requests),
+    ] {
         if !map.is_empty() {
             value.insert(field.to_owned(), json!(map));
         }
@@ -440,16 +443,16 @@ fn resources(members: &[&GroupMember], template: &Template) -> Value {
 
 /// Returns the handler of the readiness probe. The container runtime needs about 50 ms of CPU time
 /// for each `exec`, so the kubelet uses HTTP if it may reach the pod.
-fn readiness(members: &[&GroupMember]) -> Value {
-    if members.iter().any(|member| admits_probes(member)) {
+fn readiness_handler(members: &[&GroupMember]) -> Value {
+    if members.iter().any(|member| allows_kubelet_probes(member)) {
         json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })
     } else {
-        exec("ready")
+        exec_handler("ready")
     }
 }
 
-fn exec(what: &str) -> Value {
-    json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, what] } })
+fn exec_handler(check: &str) -> Value {
+    json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, check] } })
 }
 
 fn probe(mut handler: Value, period_seconds: u32, failure_threshold: u32) -> Value {

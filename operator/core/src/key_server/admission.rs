@@ -5,17 +5,17 @@
 use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
 
-use super::inputs::{Certificate, Inputs};
+use super::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::group::{Reason, Rejection};
 use crate::names;
-use crate::rejection::Refuse as _;
+use crate::rejection::Reject as _;
 
 /// Wildcard that allows every image.
-pub const ANY: &str = "*";
+pub const ANY_IMAGE: &str = "*";
 
 /// The operator's restrictions on key server settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Admission {
+pub struct KeyServerRestrictions {
     /// Image repositories that are allowed in addition to that of the default key server image.
     /// [`ANY_IMAGE`] allows all.
     pub images: Vec<String>,
@@ -28,41 +28,43 @@ pub struct Admission {
 /// `default_image` is the key server image for groups that specify none. `certificate_names` are
 /// the DNS names of the certificate in the group's user-provided Secret, if found. Groups that
 /// share key servers need no check, because they must always enable authorization.
-pub fn faults(
+pub fn find_violations(
     host: &GetVpnGroup,
-    inputs: &Inputs,
-    admission: &Admission,
-    own: &str,
-    certified: Option<&[String]>,
+    inputs: &KeyServerInputs,
+    restrictions: &KeyServerRestrictions,
+    default_image: &str,
+    certificate_names: Option<&[String]>,
 ) -> Vec<Rejection> {
-    let refuse = |field, message: String| host.refuse(field, Reason::InvalidValue, message);
-    let mut faults = Vec::new();
+    let reject = |field, message: String| host.reject(field, Reason::InvalidValue, message);
+    let mut violations = Vec::new();
     let image = repository(&inputs.image);
-    let admitted = |one: &String| one == ANY || one == image;
-    if image != repository(own) && !admission.images.iter().any(admitted) {
+    let is_allowed = |allowed: &String| allowed == ANY_IMAGE || allowed == image;
+    if image != repository(default_image) && !restrictions.images.iter().any(is_allowed) {
         let message = format!(
             "image repository `{image}` is not allowed, and key servers have access to the group's keys; allow it with the operator flag `--admitted-image`"
         );
-        faults.push(refuse("spec.keyServers.image", message));
+        violations.push(reject("spec.keyServers.image", message));
     }
-    if let (Some(Certificate::Secret(secret)), Some(names)) = (&inputs.certificate, certified) {
+    if let (Some(IkeCertificateSource::Secret(secret)), Some(names)) =
+        (&inputs.certificate, certificate_names)
+    {
         let set = names::key_servers(&inputs.group);
         let expected = key_server_identity(&set, &inputs.namespace);
         if !names.contains(&expected) {
             let message = format!(
                 "the certificate in Secret `{secret}` is not for `{expected}`, so the key servers may not use this Secret"
             );
-            faults.push(refuse("spec.authentication.certificate.secretRef", message));
+            violations.push(reject("spec.authentication.certificate.secretRef", message));
         }
     }
     let source = host.spec.authentication.certificate.as_ref();
-    let is_foreign = host.spec.authentication.mode == AuthenticationMode::Certificate
+    let uses_external_ca = host.spec.authentication.mode == AuthenticationMode::Certificate
         && source.is_some_and(|source| source.issuer != CertificateIssuer::Internal);
-    if is_foreign && host.spec.authorization.mode == AuthorizationMode::Disabled {
+    if uses_external_ca && host.spec.authorization.mode == AuthorizationMode::Disabled {
         let message = "'Disabled' lets any certificate from the CA in `ca.crt` join the group, even a web server's; list the allowed `subjects`";
-        faults.push(refuse("spec.authorization.mode", message.to_owned()));
+        violations.push(reject("spec.authorization.mode", message.to_owned()));
     }
-    faults
+    violations
 }
 
 /// Returns `image` without its tag and digest.
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tag_and_digest_are_no_part_of_a_repository() {
+    fn repository_excludes_tag_and_digest() {
         for image in [
             "registry.example:5000/a/keyserver",
             "registry.example:5000/a/keyserver:1",

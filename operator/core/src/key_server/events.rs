@@ -4,148 +4,198 @@ use crds::v1alpha1::GetVpnGroupStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::status::{
-    KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY, was_formed,
+    KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY, was_bootstrapped,
 };
-use crate::conditions::{MIGRATION_PAUSED, PAUSED, STALLED, find, turned};
-use crate::events::{Notice, Reason};
+use crate::conditions::{MIGRATION_PAUSED, PAUSED, STALLED, find, find_transition};
+use crate::events::{PendingEvent, Reason};
 
 /// Returns the Events for the status change from `before` to `after`.
-pub fn notices(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Vec<Notice> {
-    let mut notices = Vec::new();
-    notices.extend(primary(before, after));
-    notices.extend(quorum(before, after));
-    notices.extend(policy(before, after));
-    rekey(before, after, &mut notices);
-    notices.extend(signing_key(before, after));
-    faults(before, after, &mut notices);
-    notices.extend(pause(before, after));
-    notices
+pub fn transition_events(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Vec<PendingEvent> {
+    let mut events = Vec::new();
+    events.extend(primary_event(before, after));
+    events.extend(quorum_event(before, after));
+    events.extend(policy_event(before, after));
+    push_rekey_events(before, after, &mut events);
+    events.extend(signing_key_event(before, after));
+    push_failure_events(before, after, &mut events);
+    events.extend(pause_event(before, after));
+    events
 }
 
-fn primary(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+fn primary_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
     let name = |status: &GetVpnGroupStatus| status.key_servers.as_ref()?.primary.clone();
-    let is = name(after)?;
+    let current = name(after)?;
     let (reason, note) = match name(before) {
-        Some(was) if was != is => (
+        Some(previous) if previous != current => (
             Reason::PrimaryMoved,
-            format!("{is} is primary instead of {was}"),
+            format!("{current} is primary instead of {previous}"),
         ),
-        None if !was_formed(before) => (Reason::PrimaryElected, format!("{is} is primary")),
+        None if !was_bootstrapped(before) => {
+            (Reason::PrimaryElected, format!("{current} is primary"))
+        }
         _ => return None,
     };
-    Some(Notice::new(reason, "Elect", note))
+    Some(PendingEvent::new(reason, "Elect", note))
 }
 
-fn quorum(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+fn quorum_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
     let lost = |condition: &Condition| condition.reason == "QuorumLost";
-    let was = find(&before.conditions, KEY_SERVERS_AVAILABLE);
-    let is = find(&after.conditions, KEY_SERVERS_AVAILABLE)?;
-    let reason = match (was.is_some_and(lost), lost(is)) {
+    let previous = find(&before.conditions, KEY_SERVERS_AVAILABLE);
+    let current = find(&after.conditions, KEY_SERVERS_AVAILABLE)?;
+    let reason = match (previous.is_some_and(lost), lost(current)) {
         (false, true) => Reason::QuorumLost,
-        (true, false) if is.status == "True" => Reason::QuorumRestored,
+        (true, false) if current.status == "True" => Reason::QuorumRestored,
         _ => return None,
     };
-    Some(Notice::new(reason, "Observe", is.message.clone()))
+    Some(PendingEvent::new(
+        reason,
+        "Observe",
+        current.message.clone(),
+    ))
 }
 
-fn policy(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
-    let was = find(&before.conditions, POLICY_ACCEPTED);
-    let is = find(&after.conditions, POLICY_ACCEPTED)?;
-    let changed = was.is_none_or(|was| (&was.reason, &was.message) != (&is.reason, &is.message));
-    (is.status == "False" && changed).then(|| Notice::of(Reason::PolicyRejected, "Validate", is))
+fn policy_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
+    let previous = find(&before.conditions, POLICY_ACCEPTED);
+    let current = find(&after.conditions, POLICY_ACCEPTED)?;
+    let changed = previous.is_none_or(|previous| {
+        (&previous.reason, &previous.message) != (&current.reason, &current.message)
+    });
+    (current.status == "False" && changed)
+        .then(|| PendingEvent::from_condition(Reason::PolicyRejected, "Validate", current))
 }
 
-fn pause(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
-    let [was, is] = [before, after]
+fn pause_event(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<PendingEvent> {
+    let [was_paused, is_paused] = [before, after]
         .map(|it| find(&it.conditions, PAUSED).is_some_and(|it| it.reason != MIGRATION_PAUSED));
-    let (reason, action, done) = match (was, is) {
+    let (reason, action, change) = match (was_paused, is_paused) {
         (false, true) => (Reason::ReconciliationPaused, "Pause", "set"),
         (true, false) => (Reason::ReconciliationResumed, "Resume", "removed"),
         _ => return None,
     };
-    let note = format!("the annotation `getvpn.dev/reconcile: paused` was {done}");
-    Some(Notice::new(reason, action, note))
+    let note = format!("the annotation `getvpn.dev/reconcile: paused` was {change}");
+    Some(PendingEvent::new(reason, action, note))
 }
 
-fn rekey(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    let (Some(was), Some(is)) = (before.keys.as_ref(), after.keys.as_ref()) else {
+fn push_rekey_events(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+    events: &mut Vec<PendingEvent>,
+) {
+    let (Some(previous), Some(current)) = (before.keys.as_ref(), after.keys.as_ref()) else {
         return;
     };
-    if is.last_rekey_time.is_some() && was.last_rekey_time != is.last_rekey_time {
-        let note = format!("keys of generation {} were sent to the members", is.epoch);
-        notices.push(Notice::new(Reason::RekeySent, "Rekey", note));
+    if current.last_rekey_time.is_some() && previous.last_rekey_time != current.last_rekey_time {
+        let note = format!(
+            "keys of generation {} were sent to the members",
+            current.epoch
+        );
+        events.push(PendingEvent::new(Reason::RekeySent, "Rekey", note));
     }
-    if let Some(acknowledged) = &is.last_rekey_acknowledged
-        && (was.last_rekey_acknowledged.as_ref(), &was.last_rekey_time)
-            != (Some(acknowledged), &is.last_rekey_time)
+    if let Some(acknowledged) = &current.last_rekey_acknowledged
+        && (
+            previous.last_rekey_acknowledged.as_ref(),
+            &previous.last_rekey_time,
+        ) != (Some(acknowledged), &current.last_rekey_time)
         && acknowledged
             .split_once('/')
-            .is_some_and(|(some, all)| some != all)
+            .is_some_and(|(acked, total)| acked != total)
     {
         let note = format!("{acknowledged} members acknowledged the last rekey");
-        notices.push(Notice::new(Reason::RekeyIncomplete, "Rekey", note));
+        events.push(PendingEvent::new(Reason::RekeyIncomplete, "Rekey", note));
     }
     if let Some(request) = &after.last_handled_rekey_request
         && before.last_handled_rekey_request.as_ref() != Some(request)
     {
         let note = format!("rekey as requested by `getvpn.dev/rekey-requested-at: {request}`");
-        notices.push(Notice::new(Reason::RekeyRequestHandled, "Rekey", note));
+        events.push(PendingEvent::new(
+            Reason::RekeyRequestHandled,
+            "Rekey",
+            note,
+        ));
     }
 }
 
-fn signing_key(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
-    let (was, is) = (before.signing_key.as_ref()?, after.signing_key.as_ref()?);
-    let note = format!("rekeys are signed by {} from now on", is.fingerprint);
-    (was.fingerprint != is.fingerprint)
-        .then(|| Notice::new(Reason::SigningKeyRotated, "Rekey", note))
+fn signing_key_event(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+) -> Option<PendingEvent> {
+    let (previous, current) = (before.signing_key.as_ref()?, after.signing_key.as_ref()?);
+    let note = format!("rekeys are signed by {} from now on", current.fingerprint);
+    (previous.fingerprint != current.fingerprint)
+        .then(|| PendingEvent::new(Reason::SigningKeyRotated, "Rekey", note))
 }
 
 /// Adds Events for failures that need user action and that no other Event reports.
-fn faults(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
-    if let Some(is) = new(KEYS_CURRENT, "False") {
-        notices.push(Notice::of(Reason::RekeyOverdue, "Observe", is));
+fn push_failure_events(
+    before: &GetVpnGroupStatus,
+    after: &GetVpnGroupStatus,
+    events: &mut Vec<PendingEvent>,
+) {
+    let transition =
+        |kind, status| find_transition(&before.conditions, &after.conditions, kind, status);
+    if let Some(current) = transition(KEYS_CURRENT, "False") {
+        events.push(PendingEvent::from_condition(
+            Reason::RekeyOverdue,
+            "Observe",
+            current,
+        ));
     }
-    if let Some(is) = new(SIGNING_KEY_READY, "False") {
-        notices.push(Notice::of(Reason::SigningKeyNotReady, "Observe", is));
+    if let Some(current) = transition(SIGNING_KEY_READY, "False") {
+        events.push(PendingEvent::from_condition(
+            Reason::SigningKeyNotReady,
+            "Observe",
+            current,
+        ));
     }
     // A rejected policy also sets `Stalled` with the same message, so skip the duplicate Event.
-    let told =
+    let policy_message =
         find(&after.conditions, POLICY_ACCEPTED).map_or("", |policy| policy.message.as_str());
-    if let Some(is) = new(STALLED, "True").filter(|is| !told.contains(&is.message)) {
-        notices.push(Notice::of(Reason::GroupStalled, "Apply", is));
+    if let Some(current) =
+        transition(STALLED, "True").filter(|current| !policy_message.contains(&current.message))
+    {
+        events.push(PendingEvent::from_condition(
+            Reason::GroupStalled,
+            "Apply",
+            current,
+        ));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::{Finding, conditions, time_from_millis};
+    use crate::conditions::{ConditionUpdate, build_conditions, time_from_millis};
 
-    fn status(findings: &[Finding]) -> GetVpnGroupStatus {
+    fn status(updates: &[ConditionUpdate]) -> GetVpnGroupStatus {
         let now = time_from_millis(0).expect("a time");
         GetVpnGroupStatus {
-            conditions: conditions(findings, &[], 1, &now),
+            conditions: build_conditions(updates, &[], 1, &now),
             ..GetVpnGroupStatus::default()
         }
     }
 
-    fn told(before: &[Finding], after: &[Finding]) -> Vec<(Reason, String)> {
-        let notices = notices(&status(before), &status(after));
-        let told = notices.into_iter();
-        told.map(|notice| (notice.reason, notice.note)).collect()
+    fn emitted_events(
+        before: &[ConditionUpdate],
+        after: &[ConditionUpdate],
+    ) -> Vec<(Reason, String)> {
+        let events = transition_events(&status(before), &status(after));
+        let iter = events.into_iter();
+        iter.map(|event| (event.reason, event.note)).collect()
     }
 
     #[test]
-    fn what_somebody_has_to_mend_is_told_once() {
-        let fine = [
-            Finding::new(KEYS_CURRENT, true, "Current", ""),
-            Finding::new(SIGNING_KEY_READY, true, "Synchronized", ""),
+    fn reports_each_failure_once() {
+        let healthy = [
+            ConditionUpdate::new(KEYS_CURRENT, true, "Current", ""),
+            ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", ""),
         ];
-        let faults = [
-            Finding::new(KEYS_CURRENT, false, "RekeyOverdue", "late"),
-            Finding::new(SIGNING_KEY_READY, false, "SecretNotFound", "no Secret"),
-            Finding::new(STALLED, true, "QuotaExceeded", "used: 7"),
+        let failures = [
+            ConditionUpdate::new(KEYS_CURRENT, false, "RekeyOverdue", "late"),
+            ConditionUpdate::new(SIGNING_KEY_READY, false, "SecretNotFound", "no Secret"),
+            ConditionUpdate::new(STALLED, true, "QuotaExceeded", "used: 7"),
         ];
         let expected = [
             (Reason::RekeyOverdue, "RekeyOverdue: late"),
@@ -153,20 +203,23 @@ mod tests {
             (Reason::GroupStalled, "QuotaExceeded: used: 7"),
         ]
         .map(|(reason, note)| (reason, note.to_owned()));
-        assert_eq!(told(&fine, &faults), expected);
-        let mut again = faults.clone();
-        again[2].message = "used: 8".to_owned();
-        assert!(told(&faults, &again).is_empty());
-        assert!(told(&faults, &fine).is_empty());
+        assert_eq!(emitted_events(&healthy, &failures), expected);
+        let mut changed_message = failures.clone();
+        changed_message[2].message = "used: 8".to_owned();
+        assert!(emitted_events(&failures, &changed_message).is_empty());
+        assert!(emitted_events(&failures, &healthy).is_empty());
     }
 
     #[test]
-    fn a_refused_policy_is_told_in_one_event() {
-        let refused = [
-            Finding::new(POLICY_ACCEPTED, false, "GroupNotFound", "spec: no group"),
-            Finding::new(STALLED, true, "InvalidReference", "spec: no group"),
+    fn rejected_policy_emits_one_event() {
+        let rejected = [
+            ConditionUpdate::new(POLICY_ACCEPTED, false, "GroupNotFound", "spec: no group"),
+            ConditionUpdate::new(STALLED, true, "InvalidReference", "spec: no group"),
         ];
         let note = "GroupNotFound: spec: no group".to_owned();
-        assert_eq!(told(&[], &refused), [(Reason::PolicyRejected, note)]);
+        assert_eq!(
+            emitted_events(&[], &rejected),
+            [(Reason::PolicyRejected, note)]
+        );
     }
 }

@@ -8,13 +8,13 @@ use crds::v1alpha1::{
     KeyServers,
 };
 
-use crate::group::{Reason, Rejection, age, name};
-use crate::lists::distinct;
-use crate::rejection::Refuse as _;
+use crate::group::{Reason, Rejection, creation_order_key, name};
+use crate::lists::sorted_unique;
+use crate::rejection::Reject as _;
 use crate::traces::Collector;
 
 /// Maximum number of key servers in a group.
-pub const MOST_REPLICAS: usize = 8;
+pub const MAX_REPLICAS: usize = 8;
 
 /// Operator command-line settings that apply to the key servers of all groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Defaults {
 
 /// All settings that determine the Kubernetes objects of one key server set.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Inputs {
+pub struct KeyServerInputs {
     /// Namespace of the group.
     pub namespace: String,
     /// Name of the group that owns the key servers.
@@ -57,7 +57,7 @@ pub struct Inputs {
     /// The group's `spec.keyServers`, for the remaining settings.
     pub key_servers: KeyServers,
     /// Source of the IKE certificate, if any group on these key servers uses certificates.
-    pub certificate: Option<Certificate>,
+    pub certificate: Option<IkeCertificateSource>,
     pub expired_members: ExpiredMembers,
     /// Name of the Secret with pre-shared keys, if any group on these key servers uses them.
     pub pre_shared_keys: Option<String>,
@@ -65,7 +65,7 @@ pub struct Inputs {
     /// its key servers.
     pub trusted_groups: Vec<String>,
     /// Lifetime of operator-issued certificates in seconds.
-    pub certificate_seconds: u64,
+    pub certificate_lifetime_seconds: u64,
     /// Number of seconds before expiry at which a certificate is renewed.
     pub renew_before_seconds: u64,
     /// The operator's own namespace.
@@ -76,14 +76,14 @@ pub struct Inputs {
 
 /// The source of the certificate that key servers present to members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Certificate {
+pub enum IkeCertificateSource {
     /// The operator's internal CA issues the certificate.
     Internal,
     /// The name of a user-provided Secret with `tls.crt`, `tls.key` and `ca.crt`.
     Secret(String),
 }
 
-impl Inputs {
+impl KeyServerInputs {
     /// Builds the inputs for the key servers that `host` owns and `guests` share. The guests must
     /// already have passed [`guest_groups`].
     ///
@@ -95,40 +95,40 @@ impl Inputs {
         defaults: &Defaults,
     ) -> Result<Self, Rejection> {
         let invalid =
-            |field: &str, message: &str| host.refuse(field, Reason::InvalidValue, message);
+            |field: &str, message: &str| host.reject(field, Reason::InvalidValue, message);
         let key_servers = host.spec.key_servers.clone();
         let key_servers =
             key_servers.ok_or_else(|| invalid("spec.keyServers", "is required for key servers"))?;
-        let number = |field: &str, value: i32, most: usize| {
+        let in_range = |field: &str, value: i32, max: usize| {
             usize::try_from(value)
                 .ok()
-                .filter(|value| (1..=most).contains(value))
-                .ok_or_else(|| invalid(field, &format!("{value} is outside the range 1 to {most}")))
+                .filter(|value| (1..=max).contains(value))
+                .ok_or_else(|| invalid(field, &format!("{value} is outside the range 1 to {max}")))
         };
         let port = |field: &str, value: i32| {
-            number(field, value, 65_535).map(|port| u16::try_from(port).unwrap_or(u16::MAX))
+            in_range(field, value, 65_535).map(|port| u16::try_from(port).unwrap_or(u16::MAX))
         };
         let service = &key_servers.service;
-        let port_of_registration = port("spec.keyServers.service.port", service.port)?;
+        let registration_port = port("spec.keyServers.service.port", service.port)?;
         let field = "spec.keyServers.service.natTraversalPort";
         let nat_traversal_port = port(field, service.nat_traversal_port)?;
-        if port_of_registration == nat_traversal_port {
+        if registration_port == nat_traversal_port {
             return Err(invalid(field, "must differ from `port`"));
         }
-        let source = source(host);
+        let source = certificate_settings(host);
         let seconds = |value: i32| u64::try_from(value).unwrap_or(0);
         let mut all: Vec<&GetVpnGroup> = vec![host];
         all.extend(guests);
-        let by_certificate = all.iter().filter(|group| is_by_certificate(group));
-        let trusted_groups = distinct(by_certificate.map(|group| name(&group.metadata)));
+        let by_certificate = all.iter().filter(|group| uses_certificates(group));
+        let trusted_groups = sorted_unique(by_certificate.map(|group| name(&group.metadata)));
         Ok(Self {
             namespace: host.metadata.namespace.clone().unwrap_or_default(),
             group: name(&host.metadata),
             uid: host.metadata.uid.clone().unwrap_or_default(),
-            replicas: number(
+            replicas: in_range(
                 "spec.keyServers.replicas",
                 key_servers.replicas,
-                MOST_REPLICAS,
+                MAX_REPLICAS,
             )?,
             priorities: priorities(&key_servers),
             image: key_servers
@@ -140,16 +140,16 @@ impl Inputs {
                 None => defaults.image_pull_policy.clone(),
             },
             image_pull_secrets: defaults.image_pull_secrets.clone(),
-            port: port_of_registration,
+            port: registration_port,
             nat_traversal_port,
-            certificate: certificate(&all).map_err(|message| {
+            certificate: ike_certificate_source(&all).map_err(|message| {
                 let field = "spec.authentication.certificate.issuer";
-                host.refuse(field, Reason::InvalidReference, message)
+                host.reject(field, Reason::InvalidReference, message)
             })?,
             expired_members: source.expired_members,
-            pre_shared_keys: all.iter().find_map(|group| pre_shared_keys(group)),
+            pre_shared_keys: all.iter().find_map(|group| pre_shared_key_secret(group)),
             trusted_groups,
-            certificate_seconds: seconds(source.duration_seconds),
+            certificate_lifetime_seconds: seconds(source.duration_seconds),
             renew_before_seconds: seconds(source.renew_before_seconds),
             key_servers,
             operator_namespace: defaults.operator_namespace.clone(),
@@ -163,7 +163,7 @@ impl Inputs {
 ///
 /// A key server set has one certificate and one pre-shared key per identity. In a conflict the host
 /// wins, then the older guest.
-pub fn guests<'a>(
+pub fn guest_groups<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
 ) -> (Vec<&'a GetVpnGroup>, Vec<Rejection>) {
@@ -176,66 +176,72 @@ pub fn guests<'a>(
             from.is_some_and(|from| from.group_ref.name == host_name)
         })
         .collect();
-    candidates.sort_by_cached_key(|group| age(&group.metadata));
-    let (mut accepted, mut refused) = (vec![host], Vec::new());
+    candidates.sort_by_cached_key(|group| creation_order_key(&group.metadata));
+    let (mut accepted, mut rejected) = (vec![host], Vec::new());
     for guest in candidates {
-        match accepted.iter().try_for_each(|first| fit(first, guest)) {
+        match accepted
+            .iter()
+            .try_for_each(|first| check_compatible_authentication(first, guest))
+        {
             Ok(()) => accepted.push(guest),
-            Err(rejection) => refused.push(rejection),
+            Err(rejection) => rejected.push(rejection),
         }
     }
     accepted.remove(0);
-    (accepted, refused)
+    (accepted, rejected)
 }
 
 /// Checks that the authentication settings of `guest` are compatible with those of `first`, which
 /// already uses the key servers.
-fn fit(first: &GetVpnGroup, guest: &GetVpnGroup) -> Result<(), Rejection> {
-    let refuse =
-        |field, message: String| Err(guest.refuse(field, Reason::InvalidReference, message));
+fn check_compatible_authentication(
+    first: &GetVpnGroup,
+    guest: &GetVpnGroup,
+) -> Result<(), Rejection> {
+    let reject =
+        |field, message: String| Err(guest.reject(field, Reason::InvalidReference, message));
     let first_name = name(&first.metadata);
-    if let (Some(own), Some(theirs)) = (pre_shared_keys(guest), pre_shared_keys(first))
+    if let (Some(own), Some(theirs)) = (pre_shared_key_secret(guest), pre_shared_key_secret(first))
         && own != theirs
     {
         let message = format!(
             "must be `{theirs}`, the Secret of `{first_name}`: key servers have one key for each identity"
         );
-        return refuse("spec.authentication.preSharedKeySecretRef", message);
+        return reject("spec.authentication.preSharedKeySecretRef", message);
     }
-    let both_by_certificate = is_by_certificate(first) && is_by_certificate(guest);
-    let (own, theirs) = (source(guest), source(first));
+    let both_by_certificate = uses_certificates(first) && uses_certificates(guest);
+    let (own, theirs) = (certificate_settings(guest), certificate_settings(first));
     if both_by_certificate && (own.issuer != theirs.issuer || own.secret_ref != theirs.secret_ref) {
         let message = format!(
             "must use the same issuer and Secret as `{first_name}`: shared key servers have one certificate"
         );
-        return refuse("spec.authentication.certificate", message);
+        return reject("spec.authentication.certificate", message);
     }
     Ok(())
 }
 
-fn is_by_certificate(group: &GetVpnGroup) -> bool {
+fn uses_certificates(group: &GetVpnGroup) -> bool {
     group.spec.authentication.mode == AuthenticationMode::Certificate
 }
 
-fn source(group: &GetVpnGroup) -> CertificateSource {
+fn certificate_settings(group: &GetVpnGroup) -> CertificateSource {
     let source = &group.spec.authentication.certificate;
     source.clone().unwrap_or_default()
 }
 
-fn pre_shared_keys(group: &GetVpnGroup) -> Option<String> {
+fn pre_shared_key_secret(group: &GetVpnGroup) -> Option<String> {
     let reference = group.spec.authentication.pre_shared_key_secret_ref.as_ref();
     reference.map(|reference| reference.name.clone())
 }
 
-fn certificate(groups: &[&GetVpnGroup]) -> Result<Option<Certificate>, String> {
-    let Some(group) = groups.iter().find(|group| is_by_certificate(group)) else {
+fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertificateSource>, String> {
+    let Some(group) = groups.iter().find(|group| uses_certificates(group)) else {
         return Ok(None);
     };
-    let source = source(group);
+    let source = certificate_settings(group);
     match (source.issuer, source.secret_ref) {
-        (CertificateIssuer::Internal, _) => Ok(Some(Certificate::Internal)),
+        (CertificateIssuer::Internal, _) => Ok(Some(IkeCertificateSource::Internal)),
         (CertificateIssuer::Secret, Some(reference)) => {
-            Ok(Some(Certificate::Secret(reference.name)))
+            Ok(Some(IkeCertificateSource::Secret(reference.name)))
         }
         (CertificateIssuer::Secret, None) => Err("issuer 'Secret' requires `secretRef`".to_owned()),
         (CertificateIssuer::CertManager, _) => Err(
@@ -247,7 +253,7 @@ fn certificate(groups: &[&GetVpnGroup]) -> Result<Option<Certificate>, String> {
 
 /// Returns each ordinal's priority. Unconfigured priorities default to 100, 95, 90 and so on.
 fn priorities(key_servers: &KeyServers) -> Vec<u8> {
-    (0..MOST_REPLICAS)
+    (0..MAX_REPLICAS)
         .map(|ordinal| {
             let listed = key_servers
                 .priorities

@@ -15,8 +15,8 @@ use crate::{labels, names};
 
 /// The observed state of a key server set.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Observed {
-    pub set: Option<SetView>,
+pub struct ObservedKeyServers {
+    pub set: Option<StatefulSetView>,
     /// The key server pods, by ordinal.
     pub pods: BTreeMap<usize, PodView>,
     /// The status of each key server that responded, by ordinal.
@@ -24,14 +24,14 @@ pub struct Observed {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SetView {
+pub struct StatefulSetView {
     pub uid: String,
     /// The StatefulSet's `spec.replicas`.
     pub replicas: usize,
     /// Hash of the StatefulSet's pod template.
     pub template_hash: Option<String>,
     /// Whether the StatefulSet controller has observed the current generation.
-    pub settled: bool,
+    pub generation_observed: bool,
     /// The storage request in the volume claim template.
     pub storage_size: Option<String>,
     /// Whether the StatefulSet is being deleted.
@@ -50,7 +50,7 @@ pub struct PodView {
     /// Whether the pod is being deleted.
     pub deleting: bool,
     /// The reason why the pod is not running, if known.
-    pub problem: Option<Problem>,
+    pub problem: Option<PodProblem>,
 }
 
 /// The startup progress of a key server pod.
@@ -65,7 +65,7 @@ pub enum PodState {
 
 /// The reason why a key server pod is not running.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum PodProblem {
     /// The pod cannot be scheduled on any node.
     Unschedulable(String),
     /// The pod's persistent volume is not available.
@@ -76,19 +76,19 @@ pub enum Problem {
 
 /// The key servers' Raft cluster, as reported by the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cooperation {
+pub struct RaftCluster {
     /// The primary's ordinal, or `None` if the primary is not in the StatefulSet.
     pub primary: Option<usize>,
     pub primary_name: String,
     /// The current Raft term.
     pub term: u64,
     /// All voters and learners in the Raft cluster.
-    pub members: Vec<Cooperating>,
+    pub members: Vec<RaftMember>,
 }
 
 /// A key server in the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cooperating {
+pub struct RaftMember {
     /// The pod ordinal, or `None` if the key server's name does not belong to the StatefulSet.
     pub ordinal: Option<usize>,
     pub name: String,
@@ -99,15 +99,15 @@ pub struct Cooperating {
     pub lag: u64,
 }
 
-impl Observed {
+impl ObservedKeyServers {
     /// Returns whether all key servers support read-only admin clients. Older versions grant full
     /// access to a reader certificate, so none is issued while such a version runs.
-    pub fn know_readers(&self) -> bool {
-        let knows = |ordinal| {
+    pub fn all_support_readers(&self) -> bool {
+        let supports_readers = |ordinal| {
             let server = self.servers.get(ordinal);
             server.is_some_and(|server| server.knows_readers)
         };
-        !self.pods.is_empty() && self.pods.keys().all(knows)
+        !self.pods.is_empty() && self.pods.keys().all(supports_readers)
     }
 
     /// Builds the observed state from the group's StatefulSet, pods and key server statuses.
@@ -122,7 +122,7 @@ impl Observed {
             Some((names::ordinal(group, name)?, PodView::new(pod)))
         });
         Self {
-            set: set.map(SetView::new),
+            set: set.map(StatefulSetView::new),
             pods: pods.collect(),
             servers,
         }
@@ -134,12 +134,12 @@ impl Observed {
     /// leads its own cluster. The claimant that the fewest peers reject wins, and the latest term
     /// breaks ties.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
-        let refused_by = |name: &str| {
-            let refuses = |status: &&ServerStatus| {
-                let mut refused = status.refused_peers.iter();
-                refused.any(|peer| peer.name == name)
+        let rejection_count = |name: &str| {
+            let rejects = |status: &&ServerStatus| {
+                let mut rejected = status.refused_peers.iter();
+                rejected.any(|peer| peer.name == name)
             };
-            self.servers.values().filter(refuses).count()
+            self.servers.values().filter(rejects).count()
         };
         let primaries = self
             .servers
@@ -147,31 +147,31 @@ impl Observed {
             .map(|(ordinal, status)| (*ordinal, status));
         primaries
             .filter(|(_, status)| status.role == ServerRole::Primary)
-            .max_by_key(|(_, status)| (Reverse(refused_by(&status.name)), status.term))
+            .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
     }
 
     /// Returns the peers that the primary rejects. Without a primary, returns the peers that any
     /// key server rejects.
-    pub fn refused(&self) -> impl Iterator<Item = &RefusedPeer> {
+    pub fn rejected_peers(&self) -> impl Iterator<Item = &RefusedPeer> {
         let primary = self.primary().map(|(ordinal, _)| ordinal);
-        let judges = self
+        let reporters = self
             .servers
             .iter()
             .filter(move |(ordinal, _)| primary.is_none_or(|primary| primary == **ordinal));
-        judges.flat_map(|(_, status)| &status.refused_peers)
+        reporters.flat_map(|(_, status)| &status.refused_peers)
     }
 
     /// Returns the Raft cluster as the primary reports it, or `None` if no primary responded.
-    pub fn cooperation(&self, group: &str) -> Option<Cooperation> {
+    pub fn raft_cluster(&self, group: &str) -> Option<RaftCluster> {
         let (_, status) = self.primary()?;
-        let members = status.peers.iter().map(|peer| Cooperating {
+        let members = status.peers.iter().map(|peer| RaftMember {
             ordinal: names::ordinal(group, &peer.name),
             name: peer.name.clone(),
             voter: peer.voter,
             reachable: peer.primary || peer.name == status.name || peer.reachable == Some(true),
             lag: peer.lag.unwrap_or(0),
         });
-        Some(Cooperation {
+        Some(RaftCluster {
             primary: names::ordinal(group, &status.name),
             primary_name: status.name.clone(),
             term: status.term,
@@ -181,12 +181,9 @@ impl Observed {
 
     /// Returns the names of partitioned key servers: they respond to the operator, but have no
     /// quorum and are unreachable from the primary.
-    pub fn cut_off(&self, cooperation: &Cooperation) -> Vec<&str> {
-        let unreached = cooperation
-            .members
-            .iter()
-            .filter(|member| !member.reachable);
-        unreached
+    pub fn partitioned_servers(&self, cluster: &RaftCluster) -> Vec<&str> {
+        let unreachable = cluster.members.iter().filter(|member| !member.reachable);
+        unreachable
             .filter_map(|member| self.servers.get(&member.ordinal?))
             .filter(|status| status.role == ServerRole::NoQuorum)
             .map(|status| status.name.as_str())
@@ -194,36 +191,36 @@ impl Observed {
     }
 
     /// Returns the number of key servers that are ready and not being deleted.
-    pub fn ready(&self) -> usize {
+    pub fn ready_count(&self) -> usize {
         let ready = |pod: &&PodView| pod.state == PodState::Ready && !pod.deleting;
         self.pods.values().filter(ready).count()
     }
 
     /// Returns whether any key server that responded belongs to a Raft cluster.
-    pub fn any_formed(&self) -> bool {
+    pub fn any_bootstrapped(&self) -> bool {
         self.servers.values().any(|status| !status.peers.is_empty())
     }
 }
 
-impl Cooperation {
-    pub fn voters(&self) -> impl Iterator<Item = &Cooperating> {
+impl RaftCluster {
+    pub fn voters(&self) -> impl Iterator<Item = &RaftMember> {
         self.members.iter().filter(|member| member.voter)
     }
 
     /// Counts the reachable voters, except the voter with the ordinal `excluded`.
-    pub fn reachable_voters(&self, without: Option<usize>) -> usize {
+    pub fn reachable_voters(&self, excluded: Option<usize>) -> usize {
         self.voters()
-            .filter(|voter| voter.reachable && (without.is_none() || voter.ordinal != without))
+            .filter(|voter| voter.reachable && (excluded.is_none() || voter.ordinal != excluded))
             .count()
     }
 
     /// Returns the key server with `ordinal`, if it is in the Raft cluster.
-    pub fn member(&self, ordinal: usize) -> Option<&Cooperating> {
+    pub fn member(&self, ordinal: usize) -> Option<&RaftMember> {
         self.members.iter().find(|it| it.ordinal == Some(ordinal))
     }
 }
 
-impl SetView {
+impl StatefulSetView {
     fn new(set: &StatefulSet) -> Self {
         let spec = set.spec.as_ref();
         let claim = spec
@@ -232,7 +229,7 @@ impl SetView {
             .and_then(|claim| claim.spec.as_ref())
             .and_then(|spec| spec.resources.as_ref())
             .and_then(|resources| resources.requests.as_ref());
-        let seen = set.status.as_ref().and_then(|it| it.observed_generation);
+        let observed_generation = set.status.as_ref().and_then(|it| it.observed_generation);
         Self {
             uid: set.metadata.uid.clone().unwrap_or_default(),
             replicas: spec
@@ -240,7 +237,8 @@ impl SetView {
                 .and_then(|replicas| usize::try_from(replicas).ok())
                 .unwrap_or(1),
             template_hash: spec.and_then(|spec| template_hash(spec.template.metadata.as_ref()?)),
-            settled: seen.is_some() && seen == set.metadata.generation,
+            generation_observed: observed_generation.is_some()
+                && observed_generation == set.metadata.generation,
             storage_size: claim
                 .and_then(|requests| requests.get("storage"))
                 .map(|quantity| quantity.0.clone()),
@@ -268,7 +266,7 @@ impl PodView {
             template_hash: template_hash(&pod.metadata),
             state,
             deleting: pod.metadata.deletion_timestamp.is_some(),
-            problem: problem(&status).filter(|_| state == PodState::NotRunning),
+            problem: find_problem(&status).filter(|_| state == PodState::NotRunning),
         }
     }
 }
@@ -281,7 +279,7 @@ fn template_hash(pod: &ObjectMeta) -> Option<String> {
     labels::annotation(pod, labels::TEMPLATE_HASH).map(str::to_owned)
 }
 
-fn problem(status: &PodStatus) -> Option<Problem> {
+fn find_problem(status: &PodStatus) -> Option<PodProblem> {
     let mut conditions = status.conditions.iter().flatten();
     let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
     if let Some(scheduled) = scheduled
@@ -290,20 +288,22 @@ fn problem(status: &PodStatus) -> Option<Problem> {
         let message = scheduled.message.clone().unwrap_or_default();
         // The scheduler uses the same condition for missing storage and missing nodes, so only the
         // message distinguishes them.
-        let words = message.to_ascii_lowercase();
-        let storage = ["persistentvolume", "volume binding", "storageclass"];
-        return Some(if storage.iter().any(|word| words.contains(word)) {
-            Problem::WaitingForStorage(message)
-        } else {
-            Problem::Unschedulable(message)
-        });
+        let lowercase = message.to_ascii_lowercase();
+        let storage_keywords = ["persistentvolume", "volume binding", "storageclass"];
+        return Some(
+            if storage_keywords.iter().any(|word| lowercase.contains(word)) {
+                PodProblem::WaitingForStorage(message)
+            } else {
+                PodProblem::Unschedulable(message)
+            },
+        );
     }
     let waiting = container(status)?.state.as_ref()?.waiting.as_ref()?;
     let reason = waiting.reason.clone().unwrap_or_default();
     if ["ContainerCreating", "PodInitializing"].contains(&reason.as_str()) {
         return None;
     }
-    Some(Problem::Container(match &waiting.message {
+    Some(PodProblem::Container(match &waiting.message {
         Some(message) => format!("{reason}: {message}"),
         None => reason,
     }))

@@ -21,25 +21,25 @@ use crate::{labels, names};
 
 /// An object that the operator does not own but whose name it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Foreign {
+pub struct ConflictingObject {
     pub kind: String,
     pub name: String,
     /// The group that needs the name, or `None` if the operator itself needs it.
     pub group: Option<String>,
 }
 
-impl Foreign {
+impl ConflictingObject {
     /// Describes the existing object that occupies the name of `desired`.
-    pub fn instead_of(kind: &str, wanted: &ObjectMeta) -> Self {
+    pub fn from_desired(kind: &str, desired: &ObjectMeta) -> Self {
         Self {
             kind: kind.to_owned(),
-            name: wanted.name.clone().unwrap_or_default(),
-            group: labels::get(wanted, labels::GROUP).map(str::to_owned),
+            name: desired.name.clone().unwrap_or_default(),
+            group: labels::get(desired, labels::GROUP).map(str::to_owned),
         }
     }
 
     /// Returns whether the key servers can run without the object that this conflict blocks.
-    pub fn is_dispensable(&self) -> bool {
+    pub fn is_optional(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
             "PodDisruptionBudget" => true,
@@ -53,53 +53,57 @@ impl Foreign {
 }
 
 /// Formats a message that lists the conflicting objects and the remedy.
-pub fn explain(foreign: &[Foreign]) -> String {
-    let mut text = String::new();
-    for (index, object) in foreign.iter().enumerate() {
-        let between = match index {
+pub fn conflict_message(conflicts: &[ConflictingObject]) -> String {
+    let mut message = String::new();
+    for (index, object) in conflicts.iter().enumerate() {
+        let separator = match index {
             0 => "",
-            _ if index + 1 == foreign.len() => " and ",
+            _ if index + 1 == conflicts.len() => " and ",
             _ => ", ",
         };
-        let _ = write!(text, "{between}{} `{}`", object.kind, object.name);
+        let _ = write!(message, "{separator}{} `{}`", object.kind, object.name);
     }
-    let (is, them) = match foreign {
+    let (verb, pronoun) = match conflicts {
         [_] => ("is", "it"),
         _ => ("are", "them"),
     };
-    let (whom, or) = if foreign.iter().any(|object| object.group.is_none()) {
+    let (owner, alternative) = if conflicts.iter().any(|object| object.group.is_none()) {
         ("the operator", "")
     } else {
         ("this group", ", or give the group another name")
     };
     let _ = write!(
-        text,
-        " {is} not owned by {whom}, which needs the name and will not modify {them}: delete {them} or recreate {them} under another name{or}"
+        message,
+        " {verb} not owned by {owner}, which needs the name and will not modify {pronoun}: delete {pronoun} or recreate {pronoun} under another name{alternative}"
     );
-    text
+    message
 }
 
 /// Returns whether `existing` is the operator's instance of `desired`, and not an unrelated object
 /// with the same name.
-pub fn is_ours(wanted: &ObjectMeta, present: &ObjectMeta) -> bool {
-    let (ours, theirs) = (controller(wanted), controller(present));
+pub fn is_owned(desired: &ObjectMeta, existing: &ObjectMeta) -> bool {
+    let (ours, theirs) = (controller(desired), controller(existing));
     if let (Some(ours), Some(theirs)) = (ours, theirs)
         && ours.uid == theirs.uid
     {
         return true;
     }
-    let free = theirs.is_none_or(|theirs| ours.is_some_and(|ours| is_earlier(ours, theirs)));
-    let ours = wanted.labels.as_ref();
-    free && ours.is_some_and(|ours| labels::fit(labels::of(present), ours))
+    let adoptable =
+        theirs.is_none_or(|theirs| ours.is_some_and(|ours| same_kind_and_name(ours, theirs)));
+    let ours = desired.labels.as_ref();
+    adoptable && ours.is_some_and(|ours| labels::contains_all(labels::get_all(existing), ours))
 }
 
 /// Returns the owner references to apply to `existing`, which must satisfy [`is_owned`].
 ///
 /// An object can have only one controller. A reference to an earlier group with the same name is
 /// demoted to a plain owner reference, which Kubernetes then removes.
-pub fn owners(wanted: &ObjectMeta, present: &ObjectMeta) -> Option<Vec<OwnerReference>> {
-    let mut owners = wanted.owner_references.clone()?;
-    let earlier = controller(present).filter(|earlier| {
+pub fn owner_references(
+    desired: &ObjectMeta,
+    existing: &ObjectMeta,
+) -> Option<Vec<OwnerReference>> {
+    let mut owners = desired.owner_references.clone()?;
+    let earlier = controller(existing).filter(|earlier| {
         let mut owners = owners.iter();
         owners.all(|owner| owner.uid != earlier.uid)
     });
@@ -114,8 +118,8 @@ pub fn owners(wanted: &ObjectMeta, present: &ObjectMeta) -> Option<Vec<OwnerRefe
 
 /// Returns whether a PersistentVolumeClaim belongs to a key server of `group`. A StatefulSet copies
 /// its pod selector labels to its claims.
-pub fn is_claim_of(group: &str, claim: &ObjectMeta) -> bool {
-    labels::fit(labels::of(claim), &labels::key_servers(group))
+pub fn is_key_server_claim(group: &str, claim: &ObjectMeta) -> bool {
+    labels::contains_all(labels::get_all(claim), &labels::key_servers(group))
 }
 
 fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
@@ -124,7 +128,7 @@ fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
 }
 
 /// Returns whether both references have the same API group, kind and name. Their UIDs may differ.
-fn is_earlier(ours: &OwnerReference, theirs: &OwnerReference) -> bool {
+fn same_kind_and_name(ours: &OwnerReference, theirs: &OwnerReference) -> bool {
     let group = |owner: &OwnerReference| {
         let (group, _) = owner.api_version.split_once('/').unwrap_or_default();
         group.to_owned()

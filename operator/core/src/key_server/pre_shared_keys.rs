@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 use zeroize::Zeroizing;
 
 /// The Secret entry that holds the key shared by all pods in the namespace.
-pub const PODS: &str = "key";
+pub const POD_KEY_ENTRY: &str = "key";
 
 /// Minimum length of a pre-shared key in hex digits.
-const FEWEST_DIGITS: usize = 32;
+const MIN_HEX_DIGITS: usize = 32;
 
 /// An invalid pre-shared key Secret. The messages never include key material.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum PreSharedKeyError {
 ///
 /// The entry [`POD_KEY_ENTRY`] is the key for all sidecar pods in `namespace`. Any other entry is
 /// named after the host name of an external member or the IPv4 address of a router.
-pub fn file(
+pub fn render_file(
     secret: &str,
     namespace: &str,
     entries: &BTreeMap<String, Vec<u8>>,
@@ -39,14 +39,16 @@ pub fn file(
     }
     // Allocate the full capacity up front, because reallocation would leave unzeroized copies of
     // the keys.
-    let room = entries
+    let capacity = entries
         .iter()
         .map(|(entry, key)| entry.len() + key.len() + 256);
-    let mut file = Zeroizing::new(String::with_capacity(room.sum()));
+    let mut file = Zeroizing::new(String::with_capacity(capacity.sum()));
     // Write exact identities first, so that they take precedence over the pods' wildcard.
-    let (pods, named): (Vec<_>, Vec<_>) = entries.iter().partition(|(entry, _)| *entry == PODS);
+    let (pods, named): (Vec<_>, Vec<_>) = entries
+        .iter()
+        .partition(|(entry, _)| *entry == POD_KEY_ENTRY);
     for (entry, key) in named.into_iter().chain(pods) {
-        let identity = if entry == PODS {
+        let identity = if entry == POD_KEY_ENTRY {
             crds::pod::identity("*", namespace)
         } else {
             entry.clone()
@@ -55,9 +57,9 @@ pub fn file(
             .ok()
             .map(str::trim)
             .filter(|digits| {
-                digits.len() >= FEWEST_DIGITS
+                digits.len() >= MIN_HEX_DIGITS
                     && digits.len().is_multiple_of(2)
-                    && digits.bytes().all(|octet| octet.is_ascii_hexdigit())
+                    && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
             })
             .ok_or_else(|| PreSharedKeyError::Malformed {
                 secret: secret.to_owned(),
@@ -90,9 +92,9 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_pods_is_a_pattern_and_comes_after_exact_names() {
+    fn pod_wildcard_comes_after_exact_identities() {
         let digits = "00112233445566778899aabbccddeeff";
-        let file = file(
+        let file = render_file(
             "psk",
             "wan",
             &entries(&[
@@ -109,19 +111,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_named_and_not_shown() {
+    fn error_names_invalid_entry_without_leaking_its_value() {
         for key in [
             "",
             "0011",
             "secret passphrase that is long enough to be one",
         ] {
-            let error =
-                file("psk", "wan", &entries(&[("key", key)])).expect_err("the key is invalid");
+            let error = render_file("psk", "wan", &entries(&[("key", key)]))
+                .expect_err("the key is invalid");
             let text = error.to_string();
             assert!(text.contains("`psk`") && text.contains("`key`"), "{text}");
             assert!(key.is_empty() || !text.contains(key), "{text}");
         }
-        let empty = file("psk", "wan", &BTreeMap::new());
+        let empty = render_file("psk", "wan", &BTreeMap::new());
         assert_eq!(empty, Err(PreSharedKeyError::Empty("psk".to_owned())));
     }
 }

@@ -5,44 +5,44 @@
 
 use std::collections::BTreeMap;
 
-use super::observed::{Cooperating, Cooperation, Observed, PodState, PodView};
+use super::observed::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
 
 /// Maximum lag, in Raft log entries, at which a key server still counts as caught up.
-const CAUGHT_UP: u64 = 1000;
+const MAX_CAUGHT_UP_LAG: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Goal {
+pub struct RolloutGoal {
     /// Desired number of key servers.
     pub replicas: usize,
     /// Hash of the desired pod template.
     pub template_hash: String,
     /// Whether the Raft cluster was ever bootstrapped. If so, its quorum must be preserved.
-    pub formed: bool,
+    pub bootstrapped: bool,
     /// The previous number of key servers, inferred from their retained volumes. Used when the
     /// StatefulSet is gone or the volumes predate the group, so that neither the StatefulSet nor
     /// the status has the count.
-    pub kept: usize,
+    pub retained_replicas: usize,
     /// Whether the Raft cluster has had no primary for so long that it will not recover on its own.
     pub leaderless: bool,
 }
 
 /// The next actions of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// The replica count to set on the StatefulSet.
     pub replicas: usize,
     /// The action to take in addition to setting the replica count.
-    pub step: Step,
+    pub step: RolloutStep,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RolloutStep {
     /// The key servers are in the desired state.
-    Rest,
+    Done,
     /// The rollout waits for a change that needs no action from the operator.
-    Wait(Waiting),
+    Wait(WaitReason),
     /// The primary with this ordinal must transfer leadership.
-    HandOver(usize),
+    TransferLeadership(usize),
     /// The primary must remove the key server with this ordinal from the Raft cluster.
     Remove(usize),
     /// The pod must be deleted, so that the StatefulSet recreates it from the new template.
@@ -54,14 +54,14 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Waiting {
+pub enum WaitReason {
     /// The StatefulSet controller has not yet observed the current spec.
     #[error("waiting for the StatefulSet controller to observe the update")]
     StatefulSet,
     #[error("waiting for key server {0} to be created")]
     Pod(usize),
     #[error("waiting for key server {0} to terminate")]
-    Ending(usize),
+    Termination(usize),
     #[error("waiting for key server {0} to become ready")]
     Ready(usize),
     #[error("waiting for the key servers to elect a primary")]
@@ -69,206 +69,216 @@ pub enum Waiting {
     #[error(
         "waiting for more key servers to be reachable: stopping key server {0} would break the quorum"
     )]
-    Majority(usize),
+    Quorum(usize),
     #[error("waiting for key server {0} to catch up")]
     CatchUp(usize),
     /// The key server exists but has not joined the Raft cluster.
     #[error("waiting for key server {0} to join the Raft cluster")]
-    Admission(usize),
+    Join(usize),
     #[error("waiting for a key server that can take over leadership from key server {0}")]
     Successor(usize),
 }
 
-pub fn plan(group: &str, goal: &Goal, observed: &Observed) -> Plan {
+pub fn plan(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
-        return Plan {
+        return RolloutPlan {
             // Any retained volume may belong to a voter that the quorum needs. Start all of those
             // key servers, then remove the surplus one at a time.
-            replicas: goal.replicas.max(goal.kept),
-            step: Step::Wait(Waiting::StatefulSet),
+            replicas: goal.replicas.max(goal.retained_replicas),
+            step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
     };
-    let cooperation = observed.cooperation(group);
-    let formed = goal.formed || goal.kept > 0 || observed.any_formed();
+    let cluster = observed.raft_cluster(group);
+    let bootstrapped =
+        goal.bootstrapped || goal.retained_replicas > 0 || observed.any_bootstrapped();
     if set.replicas > goal.replicas {
-        return scale_down(goal, set.replicas, cooperation.as_ref(), formed);
+        return scale_down(goal, set.replicas, cluster.as_ref(), bootstrapped);
     }
-    let steady = |step| Plan {
+    let steady = |step| RolloutPlan {
         replicas: goal.replicas,
         step,
     };
     let is_current = set.template_hash.as_ref() == Some(&goal.template_hash);
-    if set.replicas < goal.replicas || !set.settled || !is_current {
-        return steady(Step::Wait(Waiting::StatefulSet));
+    if set.replicas < goal.replicas || !set.generation_observed || !is_current {
+        return steady(RolloutStep::Wait(WaitReason::StatefulSet));
     }
-    steady(replace(goal, observed, cooperation.as_ref(), formed))
+    steady(plan_replacement(
+        goal,
+        observed,
+        cluster.as_ref(),
+        bootstrapped,
+    ))
 }
 
 /// Removes the key server with the highest ordinal, first from the Raft cluster and then from the
 /// StatefulSet.
 fn scale_down(
-    goal: &Goal,
-    present: usize,
-    cooperation: Option<&Cooperation>,
-    formed: bool,
-) -> Plan {
-    let last = present.saturating_sub(1);
-    let stay = |step| Plan {
-        replicas: present,
+    goal: &RolloutGoal,
+    current_replicas: usize,
+    cluster: Option<&RaftCluster>,
+    bootstrapped: bool,
+) -> RolloutPlan {
+    let last = current_replicas.saturating_sub(1);
+    let keep_replicas = |step| RolloutPlan {
+        replicas: current_replicas,
         step,
     };
-    let Some(cooperation) = cooperation else {
-        if formed {
-            return stay(Step::Wait(Waiting::Primary));
+    let Some(cluster) = cluster else {
+        if bootstrapped {
+            return keep_replicas(RolloutStep::Wait(WaitReason::Primary));
         }
         // The Raft cluster was never bootstrapped, so there is no quorum to preserve.
-        return Plan {
+        return RolloutPlan {
             replicas: goal.replicas,
-            step: Step::Wait(Waiting::StatefulSet),
+            step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
     };
-    let Some(leaving) = cooperation.member(last) else {
-        return Plan {
+    let Some(leaving) = cluster.member(last) else {
+        return RolloutPlan {
             replicas: last,
             step: if last > goal.replicas {
-                Step::Wait(Waiting::Ending(last))
+                RolloutStep::Wait(WaitReason::Termination(last))
             } else {
-                Step::Wait(Waiting::StatefulSet)
+                RolloutStep::Wait(WaitReason::StatefulSet)
             },
         };
     };
-    if cooperation.primary == Some(last) {
-        return stay(hand_over(cooperation, last));
+    if cluster.primary == Some(last) {
+        return keep_replicas(plan_leader_transfer(cluster, last));
     }
-    let remaining = cooperation.voters().count() - usize::from(leaving.voter);
-    if cooperation.reachable_voters(Some(last)) <= remaining / 2 {
-        return stay(Step::Wait(Waiting::Majority(last)));
+    let remaining = cluster.voters().count() - usize::from(leaving.voter);
+    if cluster.reachable_voters(Some(last)) <= remaining / 2 {
+        return keep_replicas(RolloutStep::Wait(WaitReason::Quorum(last)));
     }
-    stay(Step::Remove(last))
+    keep_replicas(RolloutStep::Remove(last))
 }
 
 /// Returns the step that replaces an outdated pod, or the reason to wait.
-fn replace(
-    goal: &Goal,
-    observed: &Observed,
-    cooperation: Option<&Cooperation>,
-    formed: bool,
-) -> Step {
+fn plan_replacement(
+    goal: &RolloutGoal,
+    observed: &ObservedKeyServers,
+    cluster: Option<&RaftCluster>,
+    bootstrapped: bool,
+) -> RolloutStep {
     let mut pods: BTreeMap<usize, &PodView> = BTreeMap::new();
     for ordinal in 0..goal.replicas {
         match observed.pods.get(&ordinal) {
-            None => return Step::Wait(Waiting::Pod(ordinal)),
-            Some(pod) if pod.deleting => return Step::Wait(Waiting::Ending(ordinal)),
+            None => return RolloutStep::Wait(WaitReason::Pod(ordinal)),
+            Some(pod) if pod.deleting => {
+                return RolloutStep::Wait(WaitReason::Termination(ordinal));
+            }
             Some(pod) => pods.insert(ordinal, pod),
         };
     }
-    let is_old = |pod: &PodView| pod.template_hash.as_deref() != Some(goal.template_hash.as_str());
-    let step = |ordinal: usize, pod: &PodView| Step::Replace {
+    let is_outdated =
+        |pod: &PodView| pod.template_hash.as_deref() != Some(goal.template_hash.as_str());
+    let step = |ordinal: usize, pod: &PodView| RolloutStep::Replace {
         ordinal,
         uid: pod.uid.clone(),
     };
     // Replacing a pod that is not running cannot reduce availability.
     if let Some((ordinal, pod)) = pods
         .iter()
-        .find(|(_, pod)| is_old(pod) && pod.state == PodState::NotRunning)
+        .find(|(_, pod)| is_outdated(pod) && pod.state == PodState::NotRunning)
     {
         return step(*ordinal, pod);
     }
     let unready = pods.iter().find(|(_, pod)| pod.state != PodState::Ready);
-    let old: Vec<usize> = pods
+    let outdated: Vec<usize> = pods
         .iter()
-        .filter(|(_, pod)| is_old(pod))
+        .filter(|(_, pod)| is_outdated(pod))
         .map(|(ordinal, _)| *ordinal)
         .collect();
-    if old.is_empty() {
-        return match (unready, cooperation) {
-            (Some((ordinal, _)), _) => Step::Wait(Waiting::Ready(*ordinal)),
-            (None, None) => Step::Wait(Waiting::Primary),
-            (None, Some(cooperation)) => match absent(goal, cooperation) {
-                Some(ordinal) => Step::Wait(Waiting::Admission(ordinal)),
-                None => Step::Rest,
+    if outdated.is_empty() {
+        return match (unready, cluster) {
+            (Some((ordinal, _)), _) => RolloutStep::Wait(WaitReason::Ready(*ordinal)),
+            (None, None) => RolloutStep::Wait(WaitReason::Primary),
+            (None, Some(cluster)) => match find_missing_member(goal, cluster) {
+                Some(ordinal) => RolloutStep::Wait(WaitReason::Join(ordinal)),
+                None => RolloutStep::Done,
             },
         };
     }
-    let Some(cooperation) = cooperation else {
+    let Some(cluster) = cluster else {
         // Do not disturb a quorum that may recover on its own. If the cluster stays leaderless, a
         // bad template may be the cause, and replacing an unready pod cannot reduce availability.
-        let first = old.iter().find_map(|ordinal| {
+        let first = outdated.iter().find_map(|ordinal| {
             let pod = pods.get(ordinal)?;
             let idle = pod.state != PodState::Ready;
-            (!formed || (goal.leaderless && idle)).then(|| step(*ordinal, pod))
+            (!bootstrapped || (goal.leaderless && idle)).then(|| step(*ordinal, pod))
         });
-        return first.unwrap_or(Step::Wait(Waiting::Primary));
+        return first.unwrap_or(RolloutStep::Wait(WaitReason::Primary));
     };
-    let Some(next) = next_to_go(&old, &pods, cooperation) else {
-        return Step::Rest;
+    let Some(next) = next_to_replace(&outdated, &pods, cluster) else {
+        return RolloutStep::Done;
     };
     // All other key servers must be ready before this pod is taken down.
     let others = pods.iter().filter(|(ordinal, _)| **ordinal != next);
     for (ordinal, pod) in others {
         if pod.state != PodState::Ready {
-            return Step::Wait(Waiting::Ready(*ordinal));
+            return RolloutStep::Wait(WaitReason::Ready(*ordinal));
         }
     }
-    if let Some(ordinal) = absent(goal, cooperation).filter(|ordinal| *ordinal != next) {
-        return Step::Wait(Waiting::Admission(ordinal));
+    if let Some(ordinal) = find_missing_member(goal, cluster).filter(|ordinal| *ordinal != next) {
+        return RolloutStep::Wait(WaitReason::Join(ordinal));
     }
-    let voters = cooperation.voters().count();
-    let alone = voters == 1;
-    if !alone && cooperation.reachable_voters(Some(next)) <= voters / 2 {
-        return Step::Wait(Waiting::Majority(next));
+    let voters = cluster.voters().count();
+    let single_voter = voters == 1;
+    if !single_voter && cluster.reachable_voters(Some(next)) <= voters / 2 {
+        return RolloutStep::Wait(WaitReason::Quorum(next));
     }
-    let behind = |member: &&Cooperating| {
-        member.voter && member.ordinal != Some(next) && member.lag > CAUGHT_UP
+    let lagging = |member: &&RaftMember| {
+        member.voter && member.ordinal != Some(next) && member.lag > MAX_CAUGHT_UP_LAG
     };
-    let behind = cooperation.members.iter().find(behind);
-    if let Some(ordinal) = behind.and_then(|member| member.ordinal) {
-        return Step::Wait(Waiting::CatchUp(ordinal));
+    let lagging = cluster.members.iter().find(lagging);
+    if let Some(ordinal) = lagging.and_then(|member| member.ordinal) {
+        return RolloutStep::Wait(WaitReason::CatchUp(ordinal));
     }
-    if cooperation.primary == Some(next) && !alone {
-        return hand_over(cooperation, next);
+    if cluster.primary == Some(next) && !single_voter {
+        return plan_leader_transfer(cluster, next);
     }
-    pods.get(&next).map_or(Step::Rest, |pod| step(next, pod))
+    pods.get(&next)
+        .map_or(RolloutStep::Done, |pod| step(next, pod))
 }
 
 /// Returns the outdated pod to replace first. The order is unready pods, learners, followers, and
 /// finally the primary. Ties go to the highest ordinal.
-fn next_to_go(
-    old: &[usize],
+fn next_to_replace(
+    outdated: &[usize],
     pods: &BTreeMap<usize, &PodView>,
-    cooperation: &Cooperation,
+    cluster: &RaftCluster,
 ) -> Option<usize> {
     let rank = |ordinal: &usize| {
         let ready = pods
             .get(ordinal)
             .is_some_and(|pod| pod.state == PodState::Ready);
-        let votes = cooperation
+        let is_voter = cluster
             .voters()
             .any(|voter| voter.ordinal == Some(*ordinal));
-        let leads = cooperation.primary == Some(*ordinal);
-        (ready, leads, votes, std::cmp::Reverse(*ordinal))
+        let is_primary = cluster.primary == Some(*ordinal);
+        (ready, is_primary, is_voter, std::cmp::Reverse(*ordinal))
     };
-    old.iter().copied().min_by_key(rank)
+    outdated.iter().copied().min_by_key(rank)
 }
 
 /// Returns the ordinal of a desired key server that is not in the Raft cluster.
-fn absent(goal: &Goal, cooperation: &Cooperation) -> Option<usize> {
-    (0..goal.replicas).find(|ordinal| cooperation.member(*ordinal).is_none())
+fn find_missing_member(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
+    (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
 }
 
 /// Plans a leader transfer, or waits until a successor has caught up. A primary that is the only
 /// voter, as in a set of two, transfers its vote too.
-fn hand_over(cooperation: &Cooperation, primary: usize) -> Step {
-    let alone = cooperation.voters().count() == 1;
-    let has_successor = cooperation.members.iter().any(|member| {
+fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
+    let single_voter = cluster.voters().count() == 1;
+    let has_successor = cluster.members.iter().any(|member| {
         member.ordinal != Some(primary)
-            && (member.voter || alone)
+            && (member.voter || single_voter)
             && member.reachable
-            && member.lag <= CAUGHT_UP
+            && member.lag <= MAX_CAUGHT_UP_LAG
     });
     if has_successor {
-        Step::HandOver(primary)
+        RolloutStep::TransferLeadership(primary)
     } else {
-        Step::Wait(Waiting::Successor(primary))
+        RolloutStep::Wait(WaitReason::Successor(primary))
     }
 }

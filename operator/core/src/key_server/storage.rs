@@ -1,7 +1,7 @@
 //! Expands the key servers' volumes. A StatefulSet's claim templates are immutable, so the claims
 //! are resized first, and the StatefulSet is then recreated while its pods keep running.
 
-use super::observed::SetView;
+use super::observed::StatefulSetView;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimView {
@@ -15,57 +15,61 @@ pub struct ClaimView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorageStep {
     /// All claims and the StatefulSet's claim template request at least the desired size.
-    Rest,
+    Done,
     /// Expansion must wait for a claim to be bound or for the StatefulSet to be deleted.
     Wait,
     /// The named claims must be resized to the desired size.
-    Grow(Vec<String>),
+    Expand(Vec<String>),
     /// The StatefulSet must be deleted, orphaning its pods, and then recreated.
     Recreate,
 }
 
-pub fn step(size: &str, claims: &[ClaimView], set: Option<&SetView>) -> StorageStep {
-    let larger = |than: &str| match (quantity(size), quantity(than)) {
-        (Some(size), Some(than)) => size > than,
-        _ => false,
-    };
-    let (small, unbound): (Vec<&ClaimView>, Vec<&ClaimView>) = claims
+pub fn next_step(size: &str, claims: &[ClaimView], set: Option<&StatefulSetView>) -> StorageStep {
+    let needs_expansion =
+        |current: &str| match (parse_milli_quantity(size), parse_milli_quantity(current)) {
+            (Some(size), Some(current)) => size > current,
+            _ => false,
+        };
+    let (undersized, unbound): (Vec<&ClaimView>, Vec<&ClaimView>) = claims
         .iter()
-        .filter(|claim| larger(&claim.requested))
+        .filter(|claim| needs_expansion(&claim.requested))
         .partition(|claim| claim.capacity.is_some());
-    if !small.is_empty() {
-        let names = small.iter().map(|claim| claim.name.clone());
-        return StorageStep::Grow(names.collect());
+    if !undersized.is_empty() {
+        let names = undersized.iter().map(|claim| claim.name.clone());
+        return StorageStep::Expand(names.collect());
     }
     if !unbound.is_empty() {
         // The API server allows resizing only bound claims.
         return StorageStep::Wait;
     }
     match set {
-        Some(set) if set.storage_size.as_deref().is_some_and(larger) => {
+        Some(set) if set.storage_size.as_deref().is_some_and(needs_expansion) => {
             if set.deleting {
                 StorageStep::Wait
             } else {
                 StorageStep::Recreate
             }
         }
-        _ => StorageStep::Rest,
+        _ => StorageStep::Done,
     }
 }
 
 /// Returns the names of the claims whose capacity is still below `size`.
-pub fn growing<'a>(size: &'a str, claims: &'a [ClaimView]) -> impl Iterator<Item = &'a str> {
+pub fn expanding_claims<'a>(
+    size: &'a str,
+    claims: &'a [ClaimView],
+) -> impl Iterator<Item = &'a str> {
     claims
         .iter()
         .filter(move |claim| {
-            let capacity = claim.capacity.as_deref().and_then(quantity);
-            capacity.is_some() && capacity < quantity(size)
+            let capacity = claim.capacity.as_deref().and_then(parse_milli_quantity);
+            capacity.is_some() && capacity < parse_milli_quantity(size)
         })
         .map(|claim| claim.name.as_str())
 }
 
 /// Parses a Kubernetes quantity into milli-units, rounding up. Returns `None` if `text` is invalid.
-fn quantity(text: &str) -> Option<u128> {
+fn parse_milli_quantity(text: &str) -> Option<u128> {
     let end = text
         .find(|letter: char| !letter.is_ascii_digit() && letter != '.')
         .unwrap_or(text.len());
@@ -112,77 +116,83 @@ mod tests {
         }
     }
 
-    fn set(size: &str) -> SetView {
-        SetView {
+    fn stateful_set(size: &str) -> StatefulSetView {
+        StatefulSetView {
             storage_size: Some(size.to_owned()),
-            ..SetView::default()
+            ..StatefulSetView::default()
         }
     }
 
     #[test]
-    fn claims_grow_before_the_set_is_made_again() {
+    fn expands_claims_before_recreating_stateful_set() {
         let small = [claim("a", "1Gi", "1Gi"), claim("b", "2Gi", "1Gi")];
         assert_eq!(
-            step("2Gi", &small, Some(&set("1Gi"))),
-            StorageStep::Grow(vec!["a".to_owned()])
+            next_step("2Gi", &small, Some(&stateful_set("1Gi"))),
+            StorageStep::Expand(vec!["a".to_owned()])
         );
         let grown = [claim("a", "2Gi", "1Gi"), claim("b", "2Gi", "2Gi")];
         assert_eq!(
-            step("2Gi", &grown, Some(&set("1Gi"))),
+            next_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
             StorageStep::Recreate
         );
-        assert_eq!(growing("2Gi", &grown).collect::<Vec<_>>(), ["a"]);
-        assert_eq!(step("2Gi", &grown, Some(&set("2Gi"))), StorageStep::Rest);
-        assert_eq!(step("2Gi", &[], None), StorageStep::Rest);
+        assert_eq!(expanding_claims("2Gi", &grown).collect::<Vec<_>>(), ["a"]);
+        assert_eq!(
+            next_step("2Gi", &grown, Some(&stateful_set("2Gi"))),
+            StorageStep::Done
+        );
+        assert_eq!(next_step("2Gi", &[], None), StorageStep::Done);
     }
 
     #[test]
-    fn a_claim_without_a_volume_is_waited_for_and_keeps_no_other_from_growing() {
+    fn waits_for_unbound_claim_while_expanding_others() {
         let unbound = ClaimView {
             capacity: None,
             ..claim("b", "1Gi", "1Gi")
         };
         let small = [claim("a", "1Gi", "1Gi"), unbound.clone()];
         assert_eq!(
-            step("2Gi", &small, Some(&set("1Gi"))),
-            StorageStep::Grow(vec!["a".to_owned()])
+            next_step("2Gi", &small, Some(&stateful_set("1Gi"))),
+            StorageStep::Expand(vec!["a".to_owned()])
         );
         let grown = [claim("a", "2Gi", "2Gi"), unbound];
-        assert_eq!(step("2Gi", &grown, Some(&set("1Gi"))), StorageStep::Wait);
-    }
-
-    #[test]
-    fn a_set_that_goes_is_not_the_last_word() {
-        let going = SetView {
-            deleting: true,
-            ..set("1Gi")
-        };
-        assert_eq!(step("2Gi", &[], Some(&going)), StorageStep::Wait);
-    }
-
-    #[test]
-    fn claims_of_an_earlier_group_grow_under_a_set_that_has_the_size() {
-        let kept = [claim("a", "1Gi", "1Gi"), claim("b", "2Gi", "2Gi")];
         assert_eq!(
-            step("2Gi", &kept, Some(&set("2Gi"))),
-            StorageStep::Grow(vec!["a".to_owned()])
+            next_step("2Gi", &grown, Some(&stateful_set("1Gi"))),
+            StorageStep::Wait
         );
     }
 
     #[test]
-    fn equal_sizes_in_other_words_and_smaller_ones_change_nothing() {
+    fn waits_while_stateful_set_is_deleted() {
+        let terminating = StatefulSetView {
+            deleting: true,
+            ..stateful_set("1Gi")
+        };
+        assert_eq!(next_step("2Gi", &[], Some(&terminating)), StorageStep::Wait);
+    }
+
+    #[test]
+    fn expands_retained_claims_when_template_is_current() {
+        let kept = [claim("a", "1Gi", "1Gi"), claim("b", "2Gi", "2Gi")];
+        assert_eq!(
+            next_step("2Gi", &kept, Some(&stateful_set("2Gi"))),
+            StorageStep::Expand(vec!["a".to_owned()])
+        );
+    }
+
+    #[test]
+    fn ignores_equal_and_smaller_sizes() {
         let claims = [claim("a", "1024Mi", "1Gi")];
         for size in ["1Gi", "1073741824", "0.5Gi", "nonsense"] {
             assert_eq!(
-                step(size, &claims, Some(&set("1Gi"))),
-                StorageStep::Rest,
+                next_step(size, &claims, Some(&stateful_set("1Gi"))),
+                StorageStep::Done,
                 "{size}"
             );
         }
     }
 
     #[test]
-    fn quantities_are_read_as_kubernetes_writes_them() {
+    fn parses_kubernetes_quantities() {
         for (text, expected) in [
             ("1", Some(1000)),
             ("1.5k", Some(1_500_000)),
@@ -196,7 +206,7 @@ mod tests {
             ("1Xi", None),
             ("-1", None),
         ] {
-            assert_eq!(quantity(text), expected, "{text}");
+            assert_eq!(parse_milli_quantity(text), expected, "{text}");
         }
     }
 }

@@ -9,20 +9,20 @@ pub fn group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
     let spec = &group.spec;
     let key_servers = spec.key_servers.as_ref();
     key_servers
-        .and_then(watch)
+        .and_then(dead_peer_detection_warning)
         .into_iter()
-        .chain(key_servers.and_then(interface))
-        .chain(key_servers.and_then(pair))
-        .chain(request_limit(&spec.registration, members))
-        .chain(lifetimes(&spec.registration))
+        .chain(key_servers.and_then(interface_name_warning))
+        .chain(key_servers.and_then(two_replicas_warning))
+        .chain(request_limit_warning(&spec.registration, members))
+        .chain(unused_lifetimes_warning(&spec.registration))
         .collect()
 }
 
 /// Warns that `deadPeerDetection` has no effect. Key servers monitor each other with Raft
 /// heartbeats and never monitor members.
-fn watch(key_servers: &KeyServers) -> Option<String> {
-    let wanted = &key_servers.dead_peer_detection;
-    if *wanted == DeadPeerDetection::default() {
+fn dead_peer_detection_warning(key_servers: &KeyServers) -> Option<String> {
+    let configured = &key_servers.dead_peer_detection;
+    if *configured == DeadPeerDetection::default() {
         return None;
     }
     if key_servers.replicas <= 1 {
@@ -31,7 +31,7 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
                 .to_owned(),
         );
     }
-    let mode = match wanted.mode {
+    let mode = match configured.mode {
         DeadPeerDetectionMode::Periodic => {
             return Some(
                 "`keyServers.deadPeerDetection` has no effect: key servers exchange heartbeats \
@@ -50,7 +50,7 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
 
 /// Warns that two key servers add no redundancy for rekeys, because a majority of two would need
 /// both.
-fn pair(key_servers: &KeyServers) -> Option<String> {
+fn two_replicas_warning(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
         "`keyServers.replicas` 2 adds no redundancy for rekeys: only one key server votes, and \
          rekeys stop while it is down; `status.keyServers.peers` shows the voter; choose 3"
@@ -59,7 +59,7 @@ fn pair(key_servers: &KeyServers) -> Option<String> {
 }
 
 /// Warns that `interfaceName` has no effect, because key servers listen on all addresses.
-fn interface(key_servers: &KeyServers) -> Option<String> {
+fn interface_name_warning(key_servers: &KeyServers) -> Option<String> {
     let name = key_servers.registration.interface_name.as_deref();
     name.filter(|name| !name.is_empty()).map(|name| {
         format!(
@@ -71,8 +71,8 @@ fn interface(key_servers: &KeyServers) -> Option<String> {
 
 /// Warns if `requestLimit` is below the member count. All members register at once when a group
 /// starts or all of its keys have expired.
-fn request_limit(wanted: &Registration, members: usize) -> Option<String> {
-    let limit = usize::try_from(wanted.request_limit).unwrap_or(0);
+fn request_limit_warning(configured: &Registration, members: usize) -> Option<String> {
+    let limit = usize::try_from(configured.request_limit).unwrap_or(0);
     (limit > 0 && limit < members).then(|| {
         format!(
             "`registration.requestLimit` {limit} is less than the {members} members: when all register at once, some \
@@ -83,19 +83,19 @@ fn request_limit(wanted: &Registration, members: usize) -> Option<String> {
 
 /// Warns about registration lifetime fields, which exist only for imported policies and have no
 /// effect.
-fn lifetimes(wanted: &Registration) -> Option<String> {
+fn unused_lifetimes_warning(configured: &Registration) -> Option<String> {
     let default = Registration::default();
-    let mut set = Vec::new();
-    if wanted.key_server_lifetime_seconds != default.key_server_lifetime_seconds {
-        set.push("keyServerLifetimeSeconds");
+    let mut fields = Vec::new();
+    if configured.key_server_lifetime_seconds != default.key_server_lifetime_seconds {
+        fields.push("keyServerLifetimeSeconds");
     }
-    if wanted.member_lifetime_seconds != default.member_lifetime_seconds {
-        set.push("memberLifetimeSeconds");
+    if configured.member_lifetime_seconds != default.member_lifetime_seconds {
+        fields.push("memberLifetimeSeconds");
     }
-    (!set.is_empty()).then(|| {
+    (!fields.is_empty()).then(|| {
         format!(
             "setting {} in `registration` has no effect: the IKE SA is deleted a few seconds after a registration",
-            set.join(", ")
+            fields.join(", ")
         )
     })
 }

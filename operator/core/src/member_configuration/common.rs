@@ -6,7 +6,7 @@ use crds::member_config::{
     self, AuthenticationConfig, FlowEntry, GroupConfig, IdentityConfig, IdentityKind, IkeConfig,
     LocalBypass, MemberConfig, MetricsConfig, NetworkConfig,
 };
-use crds::pod as place;
+use crds::pod as pod_layout;
 use crds::services::Services;
 use crds::v1alpha1::{
     ExternalKeyServers, FailureMode, Flow, GetVpnGroup, GroupMemberSpec, KeyProtocol,
@@ -14,13 +14,13 @@ use crds::v1alpha1::{
 };
 
 use crate::flow::{self, ValueError};
-use crate::lists::distinct;
+use crate::lists::sorted_unique;
 use crate::names;
 use crate::policy::registration;
 
 /// The settings for one group that depend on where the member runs.
 #[derive(Clone, Debug)]
-pub struct Local {
+pub struct LocalGroupSettings {
     /// The key servers to register with, in order of preference. The group's `externalKeyServers`
     /// overrides this field and `key_server_identities`.
     pub key_servers: Vec<SocketAddr>,
@@ -29,9 +29,9 @@ pub struct Local {
     pub authentication: AuthenticationConfig,
     /// Environment-specific flows that stay unencrypted. They precede the GroupMember's `bypass`
     /// flows.
-    pub clear: Vec<Flow>,
+    pub plaintext_flows: Vec<Flow>,
     /// Addresses of the other members, if the environment tracks them.
-    pub others: Option<Vec<IpAddr>>,
+    pub peer_addresses: Option<Vec<IpAddr>>,
     /// Addresses of the key servers, if the environment tracks them.
     pub rekey_sources: Option<Vec<IpAddr>>,
 }
@@ -43,12 +43,12 @@ pub struct Local {
 pub fn group_config(
     group: &GetVpnGroup,
     member: &GroupMemberSpec,
-    local: Local,
+    local: LocalGroupSettings,
 ) -> Result<GroupConfig, ValueError> {
     let spec = &group.spec;
-    let mut bypass = local.clear;
-    extend(&mut bypass, &member.bypass);
-    let copies = spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
+    let mut bypass = local.plaintext_flows;
+    extend_unique(&mut bypass, &member.bypass);
+    let head_end_replication = spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
     let source_specific = spec.rekey.is_source_specific();
     let mut config = GroupConfig {
         group_id: u32::try_from(spec.group_id).unwrap_or(u32::MAX),
@@ -60,9 +60,9 @@ pub fn group_config(
         authentication: local.authentication,
         proposals: Some(registration::proposals(&spec.registration)),
         nat_traversal: member.nat_traversal,
-        bypass: entries(&bypass)?,
+        bypass: to_config_entries(&bypass)?,
         direction: member.direction,
-        multicast_receivers: local.others.filter(|_| copies),
+        multicast_receivers: local.peer_addresses.filter(|_| head_end_replication),
         rekey_sources: local
             .rekey_sources
             .filter(|_| source_specific)
@@ -92,16 +92,19 @@ pub fn external_key_servers(
     member: &GroupMemberSpec,
 ) -> Vec<SocketAddr> {
     let mut numbered: Vec<_> = (0..).map(Ordinal).zip(&external.addresses).collect();
-    let place = |ordinal: &Ordinal| member.key_server_order.iter().position(|it| it == ordinal);
-    numbered.sort_by_key(|(ordinal, _)| place(ordinal).unwrap_or(usize::MAX));
+    let rank = |ordinal: &Ordinal| member.key_server_order.iter().position(|it| it == ordinal);
+    numbered.sort_by_key(|(ordinal, _)| rank(ordinal).unwrap_or(usize::MAX));
     // The API server has already validated the addresses and the port.
-    let at = |address: &str| {
+    let socket_address = |address: &str| {
         Some(SocketAddr::new(
             address.parse().ok()?,
             external.port.try_into().ok()?,
         ))
     };
-    numbered.iter().filter_map(|(_, it)| at(it)).collect()
+    numbered
+        .iter()
+        .filter_map(|(_, it)| socket_address(it))
+        .collect()
 }
 
 /// Builds a member's configuration from its GroupMembers, with defaults for all
@@ -121,7 +124,7 @@ pub(super) fn member_config(
     let queues = queues.and_then(|queues| u8::try_from(queues).ok());
     MemberConfig {
         name: name.to_owned(),
-        interfaces: distinct(interfaces.cloned()),
+        interfaces: sorted_unique(interfaces.cloned()),
         // All GroupMembers of a member have the same `localInterface`.
         local_interface: members
             .iter()
@@ -132,7 +135,7 @@ pub(super) fn member_config(
         identity,
         mtu_bytes: mtu.unwrap_or(0),
         packet_queues: queues.unwrap_or(1),
-        failure_mode: if is_closed(members) {
+        failure_mode: if all_fail_closed(members) {
             FailureMode::FailClosed
         } else {
             FailureMode::FailOpen
@@ -160,49 +163,51 @@ pub fn host_config(
     transit: &[Flow],
     groups: Vec<GroupConfig>,
 ) -> Result<MemberConfig, ValueError> {
-    let closed = members
+    let fail_closed = members
         .iter()
         .filter_map(|member| member.fail_closed.as_ref());
-    let allowed = closed.clone().flat_map(|closed| &closed.allow_clear);
+    let allowed = fail_closed
+        .clone()
+        .flat_map(|fail_closed| &fail_closed.allow_clear);
     let mut allow_clear: Vec<Flow> = allowed.cloned().collect();
     let mut local_bypass = LocalBypass::Include;
-    if closed
+    if fail_closed
         .into_iter()
-        .any(|closed| closed.local_bypass == LocalBypass::Exclude)
+        .any(|fail_closed| fail_closed.local_bypass == LocalBypass::Exclude)
     {
         allow_clear.extend_from_slice(transit);
         local_bypass = LocalBypass::Exclude;
     }
     Ok(MemberConfig {
         metrics: Some(MetricsConfig {
-            listen: (Ipv4Addr::LOCALHOST, place::METRICS_PORT).into(),
+            listen: (Ipv4Addr::LOCALHOST, pod_layout::METRICS_PORT).into(),
         }),
-        allow_clear: entries(&allow_clear)?,
+        allow_clear: to_config_entries(&allow_clear)?,
         local_bypass,
         ..member_config(name, identity, members, groups)
     })
 }
 
-pub(super) fn is_closed(members: &[&GroupMemberSpec]) -> bool {
+pub(super) fn all_fail_closed(members: &[&GroupMemberSpec]) -> bool {
     let mut members = members.iter();
     members.all(|member| member.failure_mode == FailureMode::FailClosed)
 }
 
 /// Returns the member's FQDN identity.
-pub(super) fn host_name(name: &str, namespace: &str) -> IdentityConfig {
+pub(super) fn fqdn_identity(name: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
-        value: place::identity(name, namespace),
+        value: pod_layout::identity(name, namespace),
     }
 }
 
 /// Returns the IKE identity that the member `name` in `namespace` presents to the key servers of
 /// `group`. This is the certificate subject if the group requires it, and otherwise the FQDN.
 pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityConfig {
-    if !group.spec.goes_by_subject() {
-        return host_name(name, namespace);
+    if !group.spec.uses_subject_identity() {
+        return fqdn_identity(name, namespace);
     }
-    let own_name = place::identity(name, namespace);
+    let own_name = pod_layout::identity(name, namespace);
     let namespace = group.metadata.namespace.as_deref().unwrap_or(namespace);
     IdentityConfig {
         kind: IdentityKind::DistinguishedName,
@@ -214,7 +219,7 @@ pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityCon
 pub fn key_server_identity(host: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
-        value: place::key_server_identity(&names::key_servers(host), namespace),
+        value: pod_layout::key_server_identity(&names::key_servers(host), namespace),
     }
 }
 
@@ -223,7 +228,7 @@ pub(super) fn group_name(group: &GetVpnGroup) -> &str {
 }
 
 /// Appends each flow in `more` that `flows` does not already contain.
-pub(super) fn extend(flows: &mut Vec<Flow>, more: &[Flow]) {
+pub(super) fn extend_unique(flows: &mut Vec<Flow>, more: &[Flow]) {
     for flow in more {
         if !flows.contains(flow) {
             flows.push(flow.clone());
@@ -235,6 +240,6 @@ pub(super) fn extend(flows: &mut Vec<Flow>, more: &[Flow]) {
 ///
 /// # Errors
 /// Fails on a value that admission would have rejected.
-pub(super) fn entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, ValueError> {
-    flows.iter().map(flow::entry).collect()
+pub(super) fn to_config_entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, ValueError> {
+    flows.iter().map(flow::to_config_entry).collect()
 }

@@ -6,10 +6,12 @@ use crds::admin::status::{LastRekeyStatus, MemberRow};
 use crds::policy::{self, ACCEPT_UNENCRYPTED, Action, GroupPolicy, Rule};
 use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep};
 
-use super::{Controller, Evidence, MIGRATING, describe};
-use crate::conditions::{Finding, Holds, MIGRATED, READY, find, holds};
+use super::{MIGRATING, MigrationBlockers, MigrationPlanner, describe};
+use crate::conditions::{
+    ConditionStatus, ConditionUpdate, MIGRATED, READY, find, is_condition_true,
+};
 use crate::group_member::status::REGISTERED;
-use crate::lists::distinct;
+use crate::lists::sorted_unique;
 use crate::selection::name;
 
 /// Returns the target migration step for the group's `direction`.
@@ -32,7 +34,7 @@ pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
 /// Returns the initial migration status once the policy has a permit rule. A group that already had
 /// permit rules starts at its goal.
 pub fn start(
-    controller: &Controller<'_>,
+    controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,
     policy: &GroupPolicy,
 ) -> Option<MigrationStatus> {
@@ -71,8 +73,8 @@ pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
 }
 
 /// The observed key server state that determines a group's next migration step.
-pub struct Observed<'a> {
-    pub controller: Controller<'a>,
+pub struct GroupMigrationInputs<'a> {
+    pub controller: MigrationPlanner<'a>,
     pub status: &'a MigrationStatus,
     pub group: &'a GetVpnGroup,
     /// The group's GroupMembers in all allowed namespaces.
@@ -83,20 +85,20 @@ pub struct Observed<'a> {
     pub last_rekey: Option<&'a LastRekeyStatus>,
 }
 
-impl Observed<'_> {
-    pub fn evidence(&self) -> Evidence {
+impl GroupMigrationInputs<'_> {
+    pub fn blockers(&self) -> MigrationBlockers {
         let Some(registered) = self.registered else {
-            return Evidence {
+            return MigrationBlockers {
                 not_applied: Some(
                     "the key servers have not applied the migration step yet".to_owned(),
                 ),
-                ..Evidence::default()
+                ..MigrationBlockers::default()
             };
         };
-        let silent = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
-        let silent = describe(
+        let unacknowledged = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
+        let unacknowledged = describe(
             "members did not acknowledge the last rekey",
-            silent.map(|(name, _)| format!("`{name}`")),
+            unacknowledged.map(|(name, _)| format!("`{name}`")),
         );
         let is_sending = self.last_rekey.is_some_and(|it| !it.complete)
             || self.controller.seconds_at_step(self.status)
@@ -108,29 +110,29 @@ impl Observed<'_> {
             if member.spec.pod_selector.is_some()
                 || status.pods.as_ref().is_some_and(|it| it.injected > 0)
             {
-                return holds(&status.conditions, REGISTERED);
+                return is_condition_true(&status.conditions, REGISTERED);
             }
             let namespace = member.metadata.namespace.as_deref().unwrap_or_default();
             registered.contains_key(&crds::pod::identity(&name(member), namespace))
         };
-        let not_ready = name_members("GroupMembers are not registered", self.members, |it| {
+        let not_ready = describe_members("GroupMembers are not registered", self.members, |it| {
             !is_registered(it)
         })
         .or_else(|| {
             (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())
         });
-        Evidence {
-            not_applied: silent
+        MigrationBlockers {
+            not_applied: unacknowledged
                 .clone()
                 .or_else(|| is_sending.then(|| "sending the step to the members".to_owned())),
             not_ready,
-            failure: silent,
+            failure: unacknowledged,
         }
     }
 }
 
-fn name_members(
-    what: &str,
+fn describe_members(
+    problem: &str,
     members: &[&GroupMember],
     matches: impl Fn(&GroupMember) -> bool,
 ) -> Option<String> {
@@ -142,20 +144,23 @@ fn name_members(
             name(it)
         )
     });
-    describe(what, distinct(names))
+    describe(problem, sorted_unique(names))
 }
 
 /// Returns a group's migration conditions. The group is `Migrated` only when all `members` are, but
 /// their pending migrations do not affect the group's `Ready`.
-pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<Finding> {
-    let mut findings = super::conditions(status);
-    if let Some(own) = findings
+pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<ConditionUpdate> {
+    let mut updates = super::conditions(status);
+    if let Some(migrated) = updates
         .first()
-        .filter(|it| it.holds == Holds::False)
+        .filter(|it| it.status == ConditionStatus::False)
         .cloned()
     {
-        findings.push(Finding { kind: READY, ..own });
-        return findings;
+        updates.push(ConditionUpdate {
+            kind: READY,
+            ..migrated
+        });
+        return updates;
     }
     let is_pending = |member: &GroupMember| {
         let status = member
@@ -164,8 +169,8 @@ pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<Fin
             .filter(|it| Some(it.observed_generation) == member.metadata.generation);
         status.is_none_or(|it| find(&it.conditions, MIGRATED).is_some_and(|it| it.status != "True"))
     };
-    match name_members("GroupMembers are migrating", members, is_pending) {
-        Some(message) => vec![Finding::new(MIGRATED, false, MIGRATING, message)],
-        None => findings,
+    match describe_members("GroupMembers are migrating", members, is_pending) {
+        Some(message) => vec![ConditionUpdate::new(MIGRATED, false, MIGRATING, message)],
+        None => updates,
     }
 }

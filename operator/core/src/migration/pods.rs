@@ -12,15 +12,15 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Controller, Evidence, describe, networks};
+use super::{MigrationBlockers, MigrationPlanner, describe, networks};
 use crate::feed::PodState;
-use crate::group_member::pods::{has_network, is_going};
-use crate::lists::distinct;
+use crate::group_member::pods::{has_network, is_finished_or_terminating};
+use crate::lists::sorted_unique;
 
 /// Minimum number of one-second probe rounds that each pod completes before the migration advances.
-const MIN_ROUNDS: u32 = 3;
+const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
-const MAX_UNANSWERED: u32 = 8;
+const PROBE_TIMEOUT_SECONDS: u32 = 8;
 /// Age in seconds below which a pod counts as new. An overdue migration step does not wait for new
 /// pods.
 const NEW_POD_SECONDS: i64 = 15;
@@ -60,8 +60,8 @@ pub fn denies_outsiders(member: &GroupMember) -> bool {
 }
 
 /// The observed cluster state that determines a GroupMember's next migration step.
-pub struct Observed<'a> {
-    pub controller: Controller<'a>,
+pub struct MemberMigrationInputs<'a> {
+    pub controller: MigrationPlanner<'a>,
     pub status: &'a MigrationStatus,
     pub group: &'a GetVpnGroup,
     /// The group's GroupMembers in all allowed namespaces.
@@ -74,8 +74,8 @@ pub struct Observed<'a> {
     pub roster: &'a [PodState<'a>],
 }
 
-impl Observed<'_> {
-    pub fn evidence(&self) -> Evidence {
+impl MemberMigrationInputs<'_> {
+    pub fn blockers(&self) -> MigrationBlockers {
         // If new pods start continuously, there is never a moment when all pods have finished
         // probing. An overdue step therefore ignores new pods.
         let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_SECONDS;
@@ -91,31 +91,31 @@ impl Observed<'_> {
         let uids: BTreeSet<&str> = running
             .filter_map(|it| it.metadata.uid.as_deref())
             .collect();
-        let own: Vec<&PodState<'_>> = self
+        let own_pods: Vec<&PodState<'_>> = self
             .roster
             .iter()
             .filter(|it| uids.contains(it.uid))
             .collect();
         let problems = self.problems(&uids);
-        let pairs = |what, matches: fn(&Problem) -> bool| {
+        let describe_pairs = |description, matches: fn(&Problem) -> bool| {
             describe(
-                what,
+                description,
                 problems
                     .iter()
                     .filter(|(_, it)| matches(it))
                     .map(|(pair, _)| pair.clone()),
             )
         };
-        let unanswered = "encrypted packets (UDP port 4500 or ESP) do not pass";
-        let unprobed = || {
-            pairs(unanswered, |it| matches!(it, Problem::Unanswered(2..)))
+        let probes_lost = "encrypted packets (UDP port 4500 or ESP) do not pass";
+        let probe_blocker = || {
+            describe_pairs(probes_lost, |it| matches!(it, Problem::Unanswered(2..)))
                 .or_else(|| {
-                    self.lacking("waiting for keys and probes", &own, |it| {
-                        it.probe_rounds >= MIN_ROUNDS
+                    self.describe_unconfirmed("waiting for keys and probes", &own_pods, |it| {
+                        it.probe_rounds >= MIN_PROBE_ROUNDS
                     })
                 })
                 .or_else(|| {
-                    pairs("waiting for probes", |it| {
+                    describe_pairs("waiting for probes", |it| {
                         matches!(it, Problem::Unanswered(_))
                     })
                 })
@@ -125,32 +125,33 @@ impl Observed<'_> {
                 let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
                 let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
                 // A pod that has just joined may be in neither `pods` nor `not_joined`.
-                let is_early = self.controller.seconds_at_step(self.status) < MIN_ROUNDS.into();
+                let is_early =
+                    self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
                 describe(
                     "pods have no member yet (a sidecar needs a restart)",
                     not_joined,
                 )
-                .or_else(|| self.earlier_wave())
+                .or_else(|| self.earlier_wave_blocker())
                 .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
-                .or_else(unprobed)
+                .or_else(probe_blocker)
                 .or_else(|| {
-                    pairs(not_adopted, |it| matches!(it, Problem::NotAdopted { .. }))
+                    describe_pairs(not_adopted, |it| matches!(it, Problem::NotAdopted { .. }))
                         .filter(|_| waits)
                 })
             }
-            InboundOptional => unprobed().or_else(|| {
-                pairs("packets are still unencrypted", |it| {
+            InboundOptional => probe_blocker().or_else(|| {
+                describe_pairs("packets are still unencrypted", |it| {
                     *it == Problem::Unencrypted
                 })
             }),
-            Bidirectional | Strict => self.outsiders(&own),
+            Bidirectional | Strict => self.outsider_blocker(&own_pods),
         };
-        Evidence {
-            not_applied: self.not_applied(&own, uids.len()),
+        MigrationBlockers {
+            not_applied: self.not_applied(&own_pods, uids.len()),
             not_ready,
-            failure: pairs(unanswered, |it| {
-                matches!(it, Problem::Unanswered(MAX_UNANSWERED..))
+            failure: describe_pairs(probes_lost, |it| {
+                matches!(it, Problem::Unanswered(PROBE_TIMEOUT_SECONDS..))
             })
             .or_else(|| self.lost_readiness()),
         }
@@ -166,7 +167,7 @@ impl Observed<'_> {
 
     /// Formats a pod for a status message. Pods of other namespaces are shown by address, so that
     /// their names do not leak.
-    fn name(&self, pod: &PodState<'_>) -> String {
+    fn display_name(&self, pod: &PodState<'_>) -> String {
         match pod.addresses.first() {
             Some(address) if pod.namespace != self.namespace() => format!("`{address}`"),
             _ => format!("`{}`", pod.name),
@@ -174,34 +175,34 @@ impl Observed<'_> {
     }
 
     /// Returns a message listing the `pods` that have no recent report satisfying `predicate`.
-    fn lacking(
+    fn describe_unconfirmed(
         &self,
-        what: &str,
+        description: &str,
         pods: &[&PodState<'_>],
-        is_enough: impl Fn(&Report) -> bool,
+        predicate: impl Fn(&Report) -> bool,
     ) -> Option<String> {
-        let lacking = pods.iter().filter(|pod| {
+        let unconfirmed = pods.iter().filter(|pod| {
             !pod.report
-                .is_some_and(|(it, age)| age <= MAX_REPORT_AGE && is_enough(it))
+                .is_some_and(|(it, age)| age <= MAX_REPORT_AGE && predicate(it))
         });
-        describe(what, lacking.map(|it| self.name(it)))
+        describe(description, unconfirmed.map(|it| self.display_name(it)))
     }
 
-    fn not_applied(&self, own: &[&PodState<'_>], expected: usize) -> Option<String> {
-        let (step, what) = (self.status.step, "members have not confirmed the step");
-        if own.len() < expected || own.iter().any(|it| it.step != step.min(Bidirectional)) {
+    fn not_applied(&self, own_pods: &[&PodState<'_>], expected: usize) -> Option<String> {
+        let (step, description) = (self.status.step, "members have not confirmed the step");
+        if own_pods.len() < expected || own_pods.iter().any(|it| it.step != step.min(Bidirectional))
+        {
             return Some("the migration step has not been published on the roster yet".to_owned());
         }
         if step == Strict {
-            return self.lacking(what, own, |it| it.denies_outsiders);
+            return self.describe_unconfirmed(description, own_pods, |it| it.denies_outsiders);
         }
         // Pods that joined the roster after the step was published already start with that step.
-        let message = own.iter().map(|it| it.step_in).max()?;
-        let behind = self
-            .roster
-            .iter()
-            .filter(|it| it.listed_in <= message && it.applied < message && !it.is_terminating);
-        describe(what, behind.map(|it| self.name(it)))
+        let sequence = own_pods.iter().map(|it| it.step_since).max()?;
+        let lagging = self.roster.iter().filter(|it| {
+            it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
+        });
+        describe(description, lagging.map(|it| self.display_name(it)))
     }
 
     /// Returns the namespace, wave and migration status of each GroupMember that has not yet
@@ -216,7 +217,7 @@ impl Observed<'_> {
         })
     }
 
-    fn earlier_wave(&self) -> Option<String> {
+    fn earlier_wave_blocker(&self) -> Option<String> {
         if networks::status(self.group).is_some_and(|it| it.from.is_some()) {
             return Some("the rules with networks migrate first".to_owned());
         }
@@ -227,15 +228,16 @@ impl Observed<'_> {
 
     /// Returns the problems between `own_pods` and the peers that they exchange, or are about to
     /// exchange, encrypted traffic with.
-    fn problems(&self, own: &BTreeSet<&str>) -> Vec<(String, Problem)> {
+    fn problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, Problem)> {
         let wave = self.controller.spec.wave(self.namespace());
         let concurrent = self.pending().filter(|(_, other, it)| {
             self.status.step == InboundOnly && *other == wave && it.failure.is_none()
         });
         let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
         let relevant = self.roster.iter().filter(|it| {
-            let encrypts =
-                own.contains(it.uid) || it.step > InboundOnly || concurrent.contains(it.namespace);
+            let encrypts = own_pods.contains(it.uid)
+                || it.step > InboundOnly
+                || concurrent.contains(it.namespace);
             encrypts && !it.is_terminating && it.report.is_some()
         });
         let by_address: HashMap<&IpAddr, _> = relevant
@@ -252,19 +254,23 @@ impl Observed<'_> {
                 // not trigger a rollback.
                 let pair = match problem {
                     Problem::NotAdopted { port, service }
-                        if own.contains(pod.uid) || own.contains(peer.uid) =>
+                        if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>
                     {
-                        format!("{} port {port} to {service}", self.name(pod))
+                        format!("{} port {port} to {service}", self.display_name(pod))
                     }
-                    _ if own.contains(pod.uid) => {
-                        format!("{} with {}", self.name(pod), self.name(peer))
+                    _ if own_pods.contains(pod.uid) => {
+                        format!(
+                            "{} with {}",
+                            self.display_name(pod),
+                            self.display_name(peer)
+                        )
                     }
                     _ => continue,
                 };
                 found.push((pair, *problem));
             }
         }
-        distinct(found)
+        sorted_unique(found)
     }
 
     fn lost_readiness(&self) -> Option<String> {
@@ -273,7 +279,7 @@ impl Observed<'_> {
             let Some(status) = pod
                 .status
                 .as_ref()
-                .filter(|it| it.start_time.as_ref() < since && !is_going(pod))
+                .filter(|it| it.start_time.as_ref() < since && !is_finished_or_terminating(pod))
             else {
                 return false;
             };
@@ -285,19 +291,19 @@ impl Observed<'_> {
             ready.is_some_and(|it| it.status == "False" && it.last_transition_time.as_ref() > since)
         });
         let names = lost.filter_map(|it| Some(format!("`{}`", it.metadata.name.as_ref()?)));
-        describe("pods are no longer ready", distinct(names))
+        describe("pods are no longer ready", sorted_unique(names))
     }
 
     /// Returns why `outsiders: Deny` might cut off a client.
-    fn outsiders(&self, own: &[&PodState<'_>]) -> Option<String> {
+    fn outsider_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
         let hold = self.controller.spec.hold_seconds.unsigned_abs();
-        let reports = || own.iter().filter_map(|it| Some(it.report?.0));
+        let reports = || own_pods.iter().filter_map(|it| Some(it.report?.0));
         let recent = reports().flat_map(|it| &it.flows).filter(|(flow, idle)| {
             *idle < hold
                 && (flow.direction, flow.reason)
                     == (FlowDirection::Inbound, ExposureReason::Outsider)
         });
-        let peers = distinct(recent.map(|(flow, _)| format!("`{}`", flow.peer)));
+        let peers = sorted_unique(recent.map(|(flow, _)| format!("`{}`", flow.peer)));
         let is_early = reports()
             .map(|it| it.observed_seconds)
             .max()
@@ -307,7 +313,7 @@ impl Observed<'_> {
             peers,
         )
         .or_else(|| {
-            self.lacking("waiting for a complete list of flows", own, |it| {
+            self.describe_unconfirmed("waiting for a complete list of flows", own_pods, |it| {
                 it.seconds_since_overflow.is_none_or(|it| it >= hold)
             })
         })

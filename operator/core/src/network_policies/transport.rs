@@ -8,13 +8,13 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Labels, directions};
+use super::{Labels, policy_types};
 use crate::labels;
 
 /// Name prefix of the generated NetworkPolicies.
-const PREFIX: &str = "getvpn-";
+const NAME_PREFIX: &str = "getvpn-";
 /// The label that marks all getvpn objects.
-const PRODUCT: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
+const PRODUCT_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// UDP port of encrypted packets (RFC 3948), and of rekeys.
 const ESP_PORT: u16 = 4500;
 
@@ -23,28 +23,32 @@ const ESP_PORT: u16 = 4500;
 ///
 /// The companion covers only the member pods and the directions that `policy` covers, so it never
 /// isolates a pod that was unrestricted.
-pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+pub fn companion_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
-    if is_ours(policy) {
+    if is_getvpn_policy(policy) {
         return None;
     }
-    let (ingress, egress) = directions(spec);
+    let (ingress, egress) = policy_types(spec);
     let types = [(ingress, "Ingress"), (egress, "Egress")];
-    let types = types.into_iter().filter(|(is, _)| *is);
+    let types = types.into_iter().filter(|(enabled, _)| *enabled);
     let mut pods = spec.pod_selector.clone().unwrap_or_default();
     let role = (labels::ROLE.to_owned(), labels::MEMBER.to_owned());
     pods.match_labels.get_or_insert_default().extend([role]);
     Some(NetworkPolicy {
         metadata: ObjectMeta {
-            name: Some(format!("{PREFIX}{name}")),
+            name: Some(format!("{NAME_PREFIX}{name}")),
             namespace: policy.metadata.namespace.clone(),
-            labels: Some(labels::from_pairs(&[PRODUCT])),
+            labels: Some(labels::from_pairs(&[PRODUCT_LABEL])),
             ..ObjectMeta::default()
         },
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(pods),
-            policy_types: Some(types.map(|(_, word)| word.to_owned()).collect()),
+            policy_types: Some(
+                types
+                    .map(|(_, policy_type)| policy_type.to_owned())
+                    .collect(),
+            ),
             ingress: ingress.then(|| {
                 vec![NetworkPolicyIngressRule {
                     // Allow any source, because ESP packets also come from gateways, which have no
@@ -58,8 +62,8 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     })
 }
 
-pub(super) fn is_ours(policy: &NetworkPolicy) -> bool {
-    let (label, product) = PRODUCT;
+pub(super) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
+    let (label, product) = PRODUCT_LABEL;
     labels::get(&policy.metadata, label) == Some(product)
 }
 
@@ -69,7 +73,7 @@ fn egress_rules() -> Vec<NetworkPolicyEgressRule> {
         ports: Some(vec![port]),
     };
     let key_servers = [(labels::ROLE, labels::KEY_SERVER)];
-    let operator = [PRODUCT, ("app.kubernetes.io/component", "operator")];
+    let operator = [PRODUCT_LABEL, ("app.kubernetes.io/component", "operator")];
     vec![
         to(None, port("UDP", ESP_PORT)),
         to(Some(peer(&key_servers)), port("UDP", None)),
@@ -90,13 +94,13 @@ pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPol
 fn peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
         namespace_selector: Some(LabelSelector::default()),
-        pod_selector: Some(matching(labels::from_pairs(pods))),
+        pod_selector: Some(label_selector(labels::from_pairs(pods))),
         ip_block: None,
     }
 }
 
 /// Returns a selector that matches objects with all of `labels`.
-pub(crate) fn matching(labels: Labels) -> LabelSelector {
+pub(crate) fn label_selector(labels: Labels) -> LabelSelector {
     LabelSelector {
         match_labels: Some(labels),
         match_expressions: None,

@@ -37,7 +37,7 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
     let addresses = authorization
         .addresses
         .iter()
-        .map(|cidr| flow::prefix(cidr).map_err(|_| BuildError::Address(cidr.0.clone())))
+        .map(|cidr| flow::parse_prefix(cidr).map_err(|_| BuildError::Address(cidr.0.clone())))
         .collect::<Result<_, _>>()?;
     Ok(Authorization {
         identities,
@@ -47,70 +47,75 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
 
 /// Excludes operator-issued certificates of other groups, whose subjects name those groups. Has no
 /// effect with a user-provided CA, whose subject format the operator does not know.
-pub(super) fn keep_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
+pub(super) fn restrict_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
     if by_subject && sharing::has_internal_certificates(group) {
-        authorization.identities = subjects_of(group, &authorization.identities, &[String::new()]);
+        authorization.identities =
+            narrow_subjects(group, &authorization.identities, &[String::new()]);
     }
 }
 
 /// Restricts `authorization` to members in `namespaces`. This is necessary because a namespace's
 /// certificates stay valid after the group stops allowing the namespace.
-pub fn keep_to_namespaces(
+pub fn restrict_to_namespaces(
     group: &GetVpnGroup,
     authorization: &mut Authorization,
     namespaces: &BTreeSet<String>,
 ) {
-    let endings = namespaces.iter().map(|it| crds::pod::identity("", it));
-    let endings: Vec<String> = endings.collect();
+    let suffixes = namespaces.iter().map(|it| crds::pod::identity("", it));
+    let suffixes: Vec<String> = suffixes.collect();
     authorization.identities = if authorization.identities.is_empty() {
-        let names: Vec<String> = endings.iter().map(|it| format!("*{it}")).collect();
-        let subjects = subjects_of(group, &[subject("*")], &endings);
+        let names: Vec<String> = suffixes.iter().map(|it| format!("*{it}")).collect();
+        let subjects = narrow_subjects(group, &[subject_pattern("*")], &suffixes);
         [patterns(IdentityKind::Fqdn, &names), subjects].concat()
     } else {
-        subjects_of(group, &authorization.identities, &endings)
+        narrow_subjects(group, &authorization.identities, &suffixes)
     };
 }
 
 /// Narrows the `allowed` patterns to subjects that the operator issues for `group` and whose common
 /// name ends with one of `suffixes`.
-fn subjects_of(
+fn narrow_subjects(
     group: &GetVpnGroup,
-    admitted: &[IdentityPattern],
-    endings: &[String],
+    allowed: &[IdentityPattern],
+    suffixes: &[String],
 ) -> Vec<IdentityPattern> {
     let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
     let mut subjects = BTreeSet::new();
-    for ending in endings {
-        let subject = names::member_subject(ending, namespace, &name(&group.metadata));
-        let ending = subject.trim_start_matches("CN=");
-        subjects.extend(admitted.iter().flat_map(|it| ending_in(&it.value, ending)));
+    for suffix in suffixes {
+        let subject = names::member_subject(suffix, namespace, &name(&group.metadata));
+        let suffix = subject.trim_start_matches("CN=");
+        subjects.extend(
+            allowed
+                .iter()
+                .flat_map(|it| restrict_to_suffix(&it.value, suffix)),
+        );
     }
     patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
 /// Returns patterns that match exactly the subjects that both match `pattern` and end with
 /// `suffix`.
-fn ending_in(pattern: &str, ending: &str) -> Vec<String> {
+fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
-        .map(|(at, _)| pattern.split_at(at))
-        .filter(|(_, rest)| subject(rest).matches(IdentityKind::DistinguishedName, ending))
-        .map(|(begin, rest)| {
+        .map(|(index, _)| pattern.split_at(index))
+        .filter(|(_, rest)| subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix))
+        .map(|(prefix, rest)| {
             // Keep a leading `*`, because the wildcard may also match text before the suffix.
             let star = if rest.starts_with('*') { "*" } else { "" };
-            format!("{begin}{star}{ending}")
+            format!("{prefix}{star}{suffix}")
         })
         .collect();
     if found.is_empty() {
         // The pattern matches no subject of this group. Keep a pattern that matches nothing,
         // because an empty list would allow every member.
-        found.push(format!("{pattern}{ending}"));
+        found.push(format!("{pattern}{suffix}"));
     }
     found
 }
 
-fn subject(pattern: &str) -> IdentityPattern {
+fn subject_pattern(pattern: &str) -> IdentityPattern {
     IdentityPattern {
         kind: IdentityKind::DistinguishedName,
         value: pattern.to_owned(),
@@ -135,8 +140,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_is_cut_down_to_the_subjects_of_one_group() {
-        let own = ",OU=wan.b,O=getvpn";
+    fn narrows_pattern_to_subjects_of_one_group() {
+        let group_suffix = ",OU=wan.b,O=getvpn";
         for (pattern, expected) in [
             ("*", "*,OU=wan.b,O=getvpn"),
             ("CN=web-*", "CN=web-*,OU=wan.b,O=getvpn"),
@@ -149,7 +154,9 @@ mod tests {
             ),
             ("CN=*,O=Example", "CN=*,O=Example,OU=wan.b,O=getvpn"),
         ] {
-            let found: BTreeSet<String> = ending_in(pattern, own).into_iter().collect();
+            let found: BTreeSet<String> = restrict_to_suffix(pattern, group_suffix)
+                .into_iter()
+                .collect();
             let found: Vec<&str> = found.iter().map(String::as_str).collect();
             assert_eq!(found, [expected], "{pattern}");
         }

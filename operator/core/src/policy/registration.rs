@@ -9,7 +9,7 @@ use crds::v1alpha1::{
     RegistrationEncryption,
 };
 
-use super::{BuildError, number};
+use super::{BuildError, convert_int};
 
 /// Builds the key servers' registration policy.
 pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, BuildError> {
@@ -22,8 +22,8 @@ pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, 
             }
             GdoiMode::Only => Vec::new(),
         },
-        request_limit: number("registration.requestLimit", registration.request_limit)?,
-        resource_threshold_percent: number(
+        request_limit: convert_int("registration.requestLimit", registration.request_limit)?,
+        resource_threshold_percent: convert_int(
             "registration.resourceThresholdPercent",
             registration.resource_threshold_percent,
         )?,

@@ -12,8 +12,8 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{protocol, resolve_port};
-use crate::bypass_pods::MOST_NETWORKS;
+use super::{parse_protocol, resolve_port};
+use crate::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::group_member::pods::containers;
 use crate::labels;
 
@@ -34,7 +34,7 @@ pub fn node_port_flows<'a>(
     }
     let mut sources = BTreeSet::new();
     for node in nodes() {
-        if sources.len() < MOST_NETWORKS && networks.iter().any(|it| it.contains(&node)) {
+        if sources.len() < MAX_NETWORKS_PER_FLOW && networks.iter().any(|it| it.contains(&node)) {
             sources.insert(IpNet::from(node));
         }
     }
@@ -70,7 +70,8 @@ fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
         || spec.external_ips.as_ref().is_some_and(|it| !it.is_empty());
     let keeps_source = spec.external_traffic_policy.as_deref() == Some("Local");
     let selector = spec.selector.as_ref().filter(|it| !it.is_empty());
-    let selects = selector.is_some_and(|it| labels::fit(labels::of(&pod.metadata), it));
+    let selects =
+        selector.is_some_and(|it| labels::contains_all(labels::get_all(&pod.metadata), it));
     if !is_external || keeps_source || !selects {
         return Vec::new();
     }
@@ -81,7 +82,7 @@ fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
             .clone()
             .unwrap_or(IntOrString::Int(port.port));
         Some((
-            protocol(port.protocol.as_deref())?,
+            parse_protocol(port.protocol.as_deref())?,
             resolve_port(&target, &declared)?,
         ))
     });
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_exposed_ports_are_opened_and_only_to_nodes_that_a_rule_covers() {
+    fn opens_only_exposed_ports_to_covered_nodes() {
         for spec in [
             json!({ "type": "NodePort" }),
             json!({ "type": "LoadBalancer" }),

@@ -7,7 +7,9 @@ use crds::feed::{Frontend, Port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::{Candidate, by_service, candidate, cluster_addresses, endpoint_addresses};
+use super::{
+    ServiceCandidate, candidate, cluster_addresses, endpoint_addresses, group_slices_by_service,
+};
 use crate::fingerprint;
 
 /// A Service with at least one IP address, whether or not its endpoints are members.
@@ -16,7 +18,7 @@ pub struct FeedService {
     /// Whether the Service is one of its namespace's [`super::candidates`].
     pub(crate) is_candidate: bool,
     /// Whether member pods in the Service's namespace are, or may become, its endpoints.
-    pub(crate) leads_to_members: bool,
+    pub(crate) targets_members: bool,
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
     pub(crate) endpoints: Vec<IpAddr>,
@@ -27,44 +29,48 @@ pub struct FeedService {
 pub fn feed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],
-    candidates: &[Candidate],
+    candidates: &[ServiceCandidate],
 ) -> Vec<FeedService> {
-    let by_service = by_service(slices);
+    let by_service = group_slices_by_service(slices);
     let convert = |service: &&Service| {
         let slices = by_service.get(service.metadata.name.as_deref()?);
         let slices = slices.map(Vec::as_slice).unwrap_or_default();
-        let own = candidate(service, slices, false)?;
-        let index = candidates.binary_search_by_key(&&own.name, |it| &it.name);
+        let parsed = candidate(service, slices, false)?;
+        let index = candidates.binary_search_by_key(&&parsed.name, |it| &it.name);
         let listed = index.ok().and_then(|index| candidates.get(index));
         let cluster_addresses = cluster_addresses(service);
-        let ports = own.ports.iter().map(|port| {
-            let addresses = own.addresses.iter().map(|it| (Some(*it), port.port));
-            let places = addresses.chain(port.node_port.map(|number| (None, number)));
-            let frontends = places.map(|(address, number)| {
+        let ports = parsed.ports.iter().map(|port| {
+            let addresses = parsed.addresses.iter().map(|it| (Some(*it), port.port));
+            let address_ports = addresses.chain(port.node_port.map(|number| (None, number)));
+            let frontends = address_ports.map(|(address, number)| {
                 let is_in = |list: &[IpAddr]| address.is_some_and(|it| list.contains(&it));
-                let is_external = is_in(&own.external_addresses) && !is_in(&cluster_addresses);
+                let is_external = is_in(&parsed.external_addresses) && !is_in(&cluster_addresses);
                 Frontend {
                     // kube-proxy applies `internalTrafficPolicy` to cluster IPs only.
-                    local: own.only_this_node && is_in(&cluster_addresses),
-                    affinity: own.affinity_seconds.is_some(),
+                    local: parsed.is_node_local && is_in(&cluster_addresses),
+                    affinity: parsed.affinity_seconds.is_some(),
                     namespace: service.metadata.namespace.clone().filter(|_| is_external),
                     ..Frontend::new(port.protocol, address, number)
                 }
             });
-            let key =
-                fingerprint::of(&(&service.metadata.uid, &own.name, port.protocol, port.port));
+            let key = fingerprint::hash_hex(&(
+                &service.metadata.uid,
+                &parsed.name,
+                port.protocol,
+                port.port,
+            ));
             let frontends = frontends.collect();
             (
                 key,
                 Port {
                     frontends,
-                    ..port.served_by.clone()
+                    ..port.backends.clone()
                 },
             )
         });
         Some(FeedService {
             is_candidate: listed.is_some(),
-            leads_to_members: listed.is_some_and(|it| it.leads_to_members),
+            targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),
             ports: ports.collect(),
             cluster_addresses,

@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crds::v1alpha1::{Action, GroupMember, SecurityAssociation};
 use ipnet::IpNet;
 
-use crate::flow::prefix;
-use crate::lists::distinct;
-use crate::member::Surroundings;
+use crate::flow::parse_prefix;
+use crate::lists::sorted_unique;
+use crate::member::MemberEnvironment;
 use crate::sharing::GroupKey;
 
 /// Every address of both IP versions.
@@ -19,56 +19,63 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
 
 /// Returns the networks of all rules, both Permit and Deny. Once a packet is translated to an
 /// endpoint's address, the full rule list decides its treatment.
-pub fn ruled_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
+pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
         .flat_map(|association| &association.borrow().spec.rules)
         .flat_map(|rule| [&rule.source, &rule.destination]);
-    distinct(networks.filter_map(|network| prefix(network).ok()))
+    sorted_unique(networks.filter_map(|network| parse_prefix(network).ok()))
 }
 
 /// Returns whether `networks` cover an address or endpoint of a Service. A Service without
 /// endpoints counts as covered, because it may gain covered endpoints that the node learns of
 /// before the members do.
-pub(super) fn concern(networks: &[IpNet], addresses: &[IpAddr], endpoints: &[IpAddr]) -> bool {
-    let ruled = |address: &IpAddr| networks.iter().any(|network| network.contains(address));
-    !networks.is_empty() && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(ruled))
+pub(super) fn covers_service(
+    networks: &[IpNet],
+    addresses: &[IpAddr],
+    endpoints: &[IpAddr],
+) -> bool {
+    let is_covered = |address: &IpAddr| networks.iter().any(|network| network.contains(address));
+    !networks.is_empty()
+        && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(is_covered))
 }
 
 /// Returns the Service addresses that a pod lets its node translate, unless they target members.
 ///
 /// These are the DNS servers, the API server, and each single-host prefix in a Deny rule of the
 /// pod's groups or in its GroupMembers' `bypass` and `allowClear` lists.
-pub fn left_to_node(
+pub fn node_translated_addresses(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],
-    surroundings: &Surroundings,
+    environment: &MemberEnvironment,
 ) -> Vec<IpAddr> {
-    let of_rules = associations
+    let denied_networks = associations
         .iter()
         .map(Borrow::borrow)
         .filter(|association| {
-            let group = GroupKey::of_association(association);
-            members.iter().any(|it| GroupKey::of_member(it) == group)
+            let group = GroupKey::from_association(association);
+            members.iter().any(|it| GroupKey::from_member(it) == group)
         })
         .flat_map(|association| &association.spec.rules)
         .filter(|rule| rule.action == Action::Deny)
         .flat_map(|rule| [&rule.source, &rule.destination]);
-    let of_members = members
+    let bypassed_networks = members
         .iter()
         .flat_map(|member| {
-            let closed = member.spec.fail_closed.iter();
-            let before_keys = closed.flat_map(|closed| &closed.allow_clear);
-            member.spec.bypass.iter().chain(before_keys)
+            let fail_closed = member.spec.fail_closed.iter();
+            let exemptions = fail_closed.flat_map(|fail_closed| &fail_closed.allow_clear);
+            member.spec.bypass.iter().chain(exemptions)
         })
         .filter_map(|flow| flow.destination.as_ref());
-    let named_alone = of_rules.chain(of_members).filter_map(|network| {
-        let network = prefix(network).ok()?;
-        (network.prefix_len() == network.max_prefix_len()).then(|| network.addr())
-    });
-    let api_servers = surroundings.api_servers.iter();
-    named_alone
-        .chain(surroundings.dns_servers.iter().copied())
+    let single_hosts = denied_networks
+        .chain(bypassed_networks)
+        .filter_map(|network| {
+            let network = parse_prefix(network).ok()?;
+            (network.prefix_len() == network.max_prefix_len()).then(|| network.addr())
+        });
+    let api_servers = environment.api_servers.iter();
+    single_hosts
+        .chain(environment.dns_servers.iter().copied())
         .chain(api_servers.map(|(address, _)| *address))
         .collect()
 }

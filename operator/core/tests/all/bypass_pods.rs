@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GroupMember, PodFlow};
-use operator_core::bypass_pods::{Labels, questions, written_out};
+use operator_core::bypass_pods::{Labels, pod_queries, resolve};
 use serde_json::{Value, json};
 
 use crate::support::{load, member};
 
-fn asked(flow: Value) -> Vec<String> {
+fn queries_for(flow: Value) -> Vec<String> {
     let flow: PodFlow = serde_json::from_value(flow).expect("a flow");
     let labels = |pairs: &[(&str, &str)]| -> Labels {
         let pairs = pairs.iter();
@@ -19,14 +19,14 @@ fn asked(flow: Value) -> Vec<String> {
     let edge = labels(&[("kubernetes.io/metadata.name", "edge"), ("tier", "front")]);
     let shop = labels(&[("kubernetes.io/metadata.name", "shop")]);
     let all = [("edge", &edge), ("shop", &shop)];
-    let questions = questions(&flow, "shop", all).into_iter();
-    questions
-        .map(|question| format!("{}: {}", question.namespace, question.selector))
+    let pod_queries = pod_queries(&flow, "shop", all).into_iter();
+    pod_queries
+        .map(|query| format!("{}: {}", query.namespace, query.selector))
         .collect()
 }
 
 #[test]
-fn selectors_mean_what_they_mean_in_a_network_policy() {
+fn selectors_follow_network_policy_semantics() {
     let pods = json!({
         "matchLabels": { "app": "ingress" },
         "matchExpressions": [
@@ -34,18 +34,18 @@ fn selectors_mean_what_they_mean_in_a_network_policy() {
             { "key": "old", "operator": "DoesNotExist" },
         ],
     });
-    let written = "app=ingress,tier notin (a,b),!old";
+    let formatted = "app=ingress,tier notin (a,b),!old";
     assert_eq!(
-        asked(json!({ "name": "a", "podSelector": pods })),
-        [format!("shop: {written}")]
+        queries_for(json!({ "name": "a", "podSelector": pods })),
+        [format!("shop: {formatted}")]
     );
     let namespaces = |selector: Value| {
-        asked(json!({ "name": "a", "namespaceSelector": selector, "podSelector": pods }))
+        queries_for(json!({ "name": "a", "namespaceSelector": selector, "podSelector": pods }))
     };
-    let edge = [format!("edge: {written}")];
+    let edge = [format!("edge: {formatted}")];
     let by_name = json!({ "matchLabels": { "kubernetes.io/metadata.name": "edge" } });
     assert_eq!(namespaces(by_name), edge);
-    for (expression, found) in [
+    for (expression, expected) in [
         (json!({ "key": "tier", "operator": "Exists" }), 1),
         (
             json!({ "key": "tier", "operator": "In", "values": ["front"] }),
@@ -58,14 +58,15 @@ fn selectors_mean_what_they_mean_in_a_network_policy() {
         (json!({ "key": "none", "operator": "DoesNotExist" }), 2),
         (json!({ "key": "none", "operator": "Exists" }), 0),
     ] {
-        let found_now = namespaces(json!({ "matchExpressions": [expression] })).len();
-        assert_eq!(found_now, found, "{expression}");
+        let actual = namespaces(json!({ "matchExpressions": [expression] })).len();
+        assert_eq!(actual, expected, "{expression}");
     }
-    let whole = json!({ "name": "a", "namespaceSelector": { "matchLabels": { "tier": "front" } } });
-    assert_eq!(asked(whole), ["edge: "]);
+    let whole_namespace =
+        json!({ "name": "a", "namespaceSelector": { "matchLabels": { "tier": "front" } } });
+    assert_eq!(queries_for(whole_namespace), ["edge: "]);
 }
 
-fn flows(ends: &[&[&str]]) -> Value {
+fn flows(peers: &[&[&str]]) -> Value {
     let text = member(
         "web",
         "data",
@@ -74,16 +75,16 @@ fn flows(ends: &[&[&str]]) -> Value {
     let objects = load(&text);
     let member: &GroupMember = objects.members.first().expect("a GroupMember");
     let address = |text: &&str| text.parse::<IpAddr>().expect("an address");
-    let ends: Vec<Vec<IpAddr>> = ends
+    let peers: Vec<Vec<IpAddr>> = peers
         .iter()
-        .map(|ends| ends.iter().map(address).collect())
+        .map(|peers| peers.iter().map(address).collect())
         .collect();
-    json!(written_out(member, &ends).spec.bypass)
+    json!(resolve(member, &peers).spec.bypass)
 }
 
 #[test]
-fn a_flow_is_written_for_the_addresses_of_its_pods_and_for_nothing_without_any() {
-    let of = |number: u8, destination: &str| {
+fn generates_flows_only_for_resolved_pod_addresses() {
+    let flow = |number: u8, destination: &str| {
         json!({
             "name": format!("in.{number}"),
             "protocol": "TCP",
@@ -94,10 +95,10 @@ fn a_flow_is_written_for_the_addresses_of_its_pods_and_for_nothing_without_any()
     let own = json!({ "name": "own", "protocol": "Any" });
     assert_eq!(flows(&[&[]]), json!([own]));
     let found = flows(&[&["fd00::9", "10.0.0.5", "10.0.0.4", "10.0.0.7"]]);
-    let wanted = [
-        of(0, "10.0.0.4/31"),
-        of(1, "10.0.0.7/32"),
-        of(2, "fd00::9/128"),
+    let expected = [
+        flow(0, "10.0.0.4/31"),
+        flow(1, "10.0.0.7/32"),
+        flow(2, "fd00::9/128"),
     ];
-    assert_eq!(found, json!([own, wanted[0], wanted[1], wanted[2]]));
+    assert_eq!(found, json!([own, expected[0], expected[1], expected[2]]));
 }

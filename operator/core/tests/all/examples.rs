@@ -26,18 +26,15 @@ fn every_example_becomes_a_valid_policy() {
         let file = path.display().to_string();
         let text = std::fs::read_to_string(&path).expect("readable");
         let manifests = crds::load(&file, &text).unwrap_or_else(|errors| panic!("{errors}"));
-        let judgement = namespace::validate(
+        let report = namespace::validate(
             &manifests.groups,
             &manifests.security_associations,
             &manifests.members,
         );
-        let rejected: Vec<_> = judgement.rejections().map(ToString::to_string).collect();
+        let rejected: Vec<_> = report.rejections().map(ToString::to_string).collect();
         assert_eq!(rejected, Vec::<String>::new(), "{file}");
         assert!(
-            judgement
-                .groups
-                .iter()
-                .all(|group| !group.members.is_empty()),
+            report.groups.iter().all(|group| !group.members.is_empty()),
             "{file}: every group has members"
         );
         for resource in &manifests.groups {

@@ -2,7 +2,7 @@
 
 use crate::support::{association, group, load};
 use crds::policy::GroupPolicy;
-use operator_core::explain::{Answer, Flow, explain};
+use operator_core::explain::{Flow, PolicyMatch, explain};
 use operator_core::group::validate;
 use operator_core::policy::build;
 
@@ -44,28 +44,28 @@ fn tcp(source: &str, destination: &str, ports: (u16, u16)) -> Flow {
 
 // GET VPN row 226
 #[test]
-fn the_rule_that_fits_a_packet_is_named_or_the_mirror_that_is_missing() {
+fn names_matching_rule_or_missing_mirror() {
     let policy = policy();
-    let says = |flow: &Flow| explain(&policy, flow).to_string();
+    let explanation = |flow: &Flow| explain(&policy, flow).to_string();
     assert_eq!(
-        says(&tcp("10.1.0.1", "10.2.0.1", (50_000, 443))),
+        explanation(&tcp("10.1.0.1", "10.2.0.1", (50_000, 443))),
         "rule `web` of `early` encrypts it"
     );
     assert_eq!(
-        says(&tcp("10.5.0.1", "10.5.0.2", (1, 2))),
+        explanation(&tcp("10.5.0.1", "10.5.0.2", (1, 2))),
         "rule `all` of `late` encrypts it"
     );
     // The first matching rule wins, with SecurityAssociations sorted by `order`.
     assert_eq!(
-        says(&tcp("10.5.0.1", "10.5.0.2", (50_000, 22))),
+        explanation(&tcp("10.5.0.1", "10.5.0.2", (50_000, 22))),
         "rule `ssh` of `early` leaves it unencrypted"
     );
     assert_eq!(
-        says(&tcp("10.2.0.1", "10.1.0.1", (443, 50_000))),
+        explanation(&tcp("10.2.0.1", "10.1.0.1", (443, 50_000))),
         "no rule matches, so the packet is sent unencrypted; rule `web` of `early` encrypts only the reverse direction: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
     );
     assert_eq!(
         explain(&policy, &tcp("192.0.2.1", "10.1.0.1", (1, 2))),
-        Answer::NoRule
+        PolicyMatch::NoRule
     );
 }

@@ -4,7 +4,7 @@ use crate::support::{association, group, load, permit};
 use crds::Manifests;
 use operator_core::group::{Reason, ValidatedGroup, validate};
 
-fn judge(manifests: &Manifests) -> ValidatedGroup<'_> {
+fn validate_group(manifests: &Manifests) -> ValidatedGroup<'_> {
     validate(&manifests.groups[0], &manifests.security_associations).expect("the group is served")
 }
 
@@ -16,7 +16,7 @@ fn accepted(validated: &ValidatedGroup<'_>) -> Vec<String> {
         .collect()
 }
 
-fn refused(validated: &ValidatedGroup<'_>) -> Vec<(String, &'static str, String)> {
+fn rejected(validated: &ValidatedGroup<'_>) -> Vec<(String, &'static str, String)> {
     validated
         .rejections
         .iter()
@@ -31,7 +31,7 @@ fn refused(validated: &ValidatedGroup<'_>) -> Vec<(String, &'static str, String)
 }
 
 #[test]
-fn accepted_objects_come_by_order_whatever_the_order_of_the_file() {
+fn sorts_accepted_associations_by_order() {
     let text = [
         group("voice", 1, ""),
         association("second", "voice", 20, &[&permit("a", "10.2.0.0/16")], ""),
@@ -39,14 +39,14 @@ fn accepted_objects_come_by_order_whatever_the_order_of_the_file() {
         association("first", "voice", 10, &[&permit("a", "10.1.0.0/16")], ""),
     ];
     let manifests = load(&text.concat());
-    let validated = judge(&manifests);
+    let validated = validate_group(&manifests);
     assert_eq!(accepted(&validated), ["first", "second"]);
-    assert_eq!(refused(&validated), []);
+    assert_eq!(rejected(&validated), []);
     assert_eq!(validated.warnings, []);
 }
 
 #[test]
-fn of_two_objects_with_one_order_the_older_is_accepted() {
+fn older_association_wins_order_conflict() {
     let text = [
         group("voice", 1, ""),
         association("a", "voice", 10, &[&permit("a", "10.1.0.0/16")], ""),
@@ -54,7 +54,7 @@ fn of_two_objects_with_one_order_the_older_is_accepted() {
     ];
     let mut manifests = load(&text.concat());
     assert_eq!(
-        accepted(&judge(&manifests)),
+        accepted(&validate_group(&manifests)),
         ["a"],
         "in a file the first counts as older"
     );
@@ -66,10 +66,10 @@ fn of_two_objects_with_one_order_the_older_is_accepted() {
         let time = serde_json::from_value(serde_json::json!(created)).expect("a time");
         object.metadata.creation_timestamp = Some(time);
     }
-    let validated = judge(&manifests);
+    let validated = validate_group(&manifests);
     assert_eq!(accepted(&validated), ["b"]);
     assert_eq!(
-        refused(&validated),
+        rejected(&validated),
         [(
             "a".to_owned(),
             "OrderConflict",
@@ -80,7 +80,7 @@ fn of_two_objects_with_one_order_the_older_is_accepted() {
 }
 
 #[test]
-fn a_group_without_any_accepted_object_is_not_served() {
+fn rejects_group_without_accepted_association() {
     let manifests = load(&group("voice", 1, ""));
     let rejections = validate(&manifests.groups[0], &manifests.security_associations)
         .expect_err("nothing to protect");
@@ -89,13 +89,13 @@ fn a_group_without_any_accepted_object_is_not_served() {
 }
 
 /// Returns `count` permit rules between different prefixes, each of which needs a mirror rule.
-fn mirrored(count: usize) -> Vec<String> {
+fn mirrored_rules(count: usize) -> Vec<String> {
     (0..count)
         .map(|index| format!("name: r{index}, action: Permit, source: 10.1.{index}.0/24, destination: 10.2.{index}.0/24"))
         .collect()
 }
 
-fn symmetric(count: usize) -> Vec<String> {
+fn symmetric_rules(count: usize) -> Vec<String> {
     (0..count)
         .map(|index| permit(&format!("s{index}"), &format!("10.3.{index}.0/24")))
         .collect()
@@ -110,20 +110,20 @@ fn refs(rules: &[String]) -> Vec<&str> {
 fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
     let full = [
         group("voice", 1, ""),
-        association("a", "voice", 1, &refs(&symmetric(60)), ""),
-        association("b", "voice", 2, &refs(&mirrored(20)), ""),
+        association("a", "voice", 1, &refs(&symmetric_rules(60)), ""),
+        association("b", "voice", 2, &refs(&mirrored_rules(20)), ""),
     ];
-    assert_eq!(accepted(&judge(&load(&full.concat()))), ["a", "b"]);
+    assert_eq!(accepted(&validate_group(&load(&full.concat()))), ["a", "b"]);
 
     let one_permit_more = [
         full.concat(),
         association("c", "voice", 3, &[&permit("x", "10.9.0.0/16")], ""),
     ];
     let manifests = load(&one_permit_more.concat());
-    let validated = judge(&manifests);
+    let validated = validate_group(&manifests);
     assert_eq!(accepted(&validated), ["a", "b"]);
     assert_eq!(
-        refused(&validated),
+        rejected(&validated),
         [(
             "c".to_owned(),
             "LimitExceeded",
@@ -133,11 +133,11 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
 
     let permits = [
         group("voice", 1, ""),
-        association("a", "voice", 1, &refs(&symmetric(60)), ""),
-        association("b", "voice", 2, &refs(&symmetric(41)), ""),
+        association("a", "voice", 1, &refs(&symmetric_rules(60)), ""),
+        association("b", "voice", 2, &refs(&symmetric_rules(41)), ""),
     ];
     let manifests = load(&permits.concat());
-    let validated = judge(&manifests);
+    let validated = validate_group(&manifests);
     assert_eq!(validated.rejections[0].reason, Reason::LimitExceeded);
     assert!(
         validated.rejections[0]
@@ -149,17 +149,17 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
 }
 
 #[test]
-fn rules_for_the_way_back_and_implicit_ones_count_for_the_limit_of_an_object() {
+fn mirror_and_implicit_rules_count_towards_association_limit() {
     let unicast = [
         group("voice", 1, ""),
-        association("a", "voice", 1, &refs(&mirrored(32)), ""),
+        association("a", "voice", 1, &refs(&mirrored_rules(32)), ""),
     ]
     .concat();
-    assert_eq!(accepted(&judge(&load(&unicast))), ["a"]);
+    assert_eq!(accepted(&validate_group(&load(&unicast))), ["a"]);
     let multicast = "  rekey: { transport: Multicast, multicast: { address: 239.192.0.1 } }\n";
     let text = [
         group("voice", 1, multicast),
-        association("a", "voice", 1, &refs(&mirrored(32)), ""),
+        association("a", "voice", 1, &refs(&mirrored_rules(32)), ""),
     ]
     .concat();
     let manifests = load(&text);
@@ -174,8 +174,8 @@ fn rules_for_the_way_back_and_implicit_ones_count_for_the_limit_of_an_object() {
 }
 
 #[test]
-fn lifetimes_of_keys_fit_the_group() {
-    for (group_has, object_has, says) in [
+fn rejects_tek_lifetime_that_conflicts_with_group() {
+    for (group_spec, lifetime, expected) in [
         (
             "  traffic: { activationDelaySeconds: 60, deactivationDelaySeconds: 120 }\n",
             120,
@@ -193,7 +193,7 @@ fn lifetimes_of_keys_fit_the_group() {
         ),
     ] {
         let text = [
-            group("voice", 1, group_has),
+            group("voice", 1, group_spec),
             association(
                 "long",
                 "voice",
@@ -206,22 +206,22 @@ fn lifetimes_of_keys_fit_the_group() {
                 "voice",
                 2,
                 &[&permit("a", "10.2.0.0/16")],
-                &format!("  lifetimeSeconds: {object_has}\n"),
+                &format!("  lifetimeSeconds: {lifetime}\n"),
             ),
         ];
         let manifests = load(&text.concat());
-        let validated = judge(&manifests);
+        let validated = validate_group(&manifests);
         assert_eq!(accepted(&validated), ["long"]);
         assert_eq!(
-            refused(&validated),
-            [("wrong".to_owned(), "LifetimeConflict", says.to_owned())]
+            rejected(&validated),
+            [("wrong".to_owned(), "LifetimeConflict", expected.to_owned())]
         );
     }
 }
 
 // GET VPN row 118
 #[test]
-fn an_object_whose_permits_are_all_hidden_is_refused() {
+fn rejects_association_whose_permits_are_all_shadowed() {
     let text = [
         group("voice", 1, ""),
         association(
@@ -247,10 +247,10 @@ fn an_object_whose_permits_are_all_hidden_is_refused() {
         ),
     ];
     let manifests = load(&text.concat());
-    let validated = judge(&manifests);
+    let validated = validate_group(&manifests);
     assert_eq!(accepted(&validated), ["first", "half"]);
     assert_eq!(
-        refused(&validated),
+        rejected(&validated),
         [(
             "hidden".to_owned(),
             "Shadowed",
@@ -267,8 +267,8 @@ fn an_object_whose_permits_are_all_hidden_is_refused() {
 }
 
 #[test]
-fn a_rule_is_hidden_only_by_one_that_fits_all_of_its_packets() {
-    for (deny, hides) in [
+fn rule_is_shadowed_only_when_fully_covered() {
+    for (deny, shadows) in [
         ("source: 10.0.0.0/8, destination: 10.0.0.0/8", true),
         (
             "source: 10.0.0.0/8, destination: 10.0.0.0/8, protocol: UDP",
@@ -306,10 +306,10 @@ fn a_rule_is_hidden_only_by_one_that_fits_all_of_its_packets() {
             ),
         ];
         let manifests = load(&text.concat());
-        let warnings = judge(&manifests).warnings;
-        let hidden = warnings
+        let warnings = validate_group(&manifests).warnings;
+        let shadowed = warnings
             .iter()
             .filter(|(_, message)| message.contains("never matches"));
-        assert_eq!(hidden.count(), usize::from(hides), "{deny}");
+        assert_eq!(shadowed.count(), usize::from(shadows), "{deny}");
     }
 }

@@ -4,55 +4,57 @@ use std::collections::BTreeMap;
 
 use crate::support::load;
 use operator_core::conditions::{find, time_from_millis};
-use operator_core::key_server::observed::Observed;
-use operator_core::key_server::status::{Facts, Host, Members, POLICY_ACCEPTED, status};
-use operator_core::policy::Summary;
+use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::status::{
+    GroupStatusInputs, KeyServerHost, MemberCounts, POLICY_ACCEPTED, status,
+};
+use operator_core::policy::PolicySummary;
 
 /// Returns the `PolicyAccepted` message for a group with `spec`, asserting that the condition is
 /// true.
-fn said(spec: &str) -> String {
-    said_with(spec, 0)
+fn accepted_message(spec: &str) -> String {
+    accepted_message_with_members(spec, 0)
 }
 
 /// Like [`accepted_message`], for a group with `members` members.
-fn said_with(spec: &str, members: usize) -> String {
+fn accepted_message_with_members(spec: &str, members: usize) -> String {
     let text = format!(
         "apiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: {{ name: voice }}\nspec:\n  groupID: 1\n{spec}"
     );
     let objects = load(&text);
-    let observed = Observed::default();
-    let status = status(&Facts {
+    let observed = ObservedKeyServers::default();
+    let status = status(&GroupStatusInputs {
         group: &objects.groups[0],
         previous: None,
         now: time_from_millis(0).expect("a time"),
         paused: false,
-        refusals: &[],
+        group_rejections: &[],
         rejections: &[],
         warnings: &[],
-        policy: Some(Summary {
+        policy: Some(PolicySummary {
             permit_rules: 1,
             security_associations: 2,
             implicit_rules: 0,
             revision: "abc".to_owned(),
             gdoi_losses: Vec::new(),
         }),
-        policy_in_force: None,
-        policy_refused: None,
-        host: Some(Host {
+        policy_active: None,
+        policy_rejection: None,
+        host: Some(KeyServerHost {
             group: "voice",
             replicas: 1,
             observed: &observed,
             step: None,
-            growing: Vec::new(),
-            asked: true,
+            expanding_claims: Vec::new(),
+            queried: true,
         }),
-        members: Members {
+        members: MemberCounts {
             expected: members,
-            ..Members::default()
+            ..MemberCounts::default()
         },
         failure: None,
-        retried: None,
-        signing_key_fault: None,
+        transient_error: None,
+        signing_key_error: None,
         evicted: None,
         pod_selectors: BTreeMap::new(),
         handled_rekey_request: None,
@@ -64,57 +66,60 @@ fn said_with(spec: &str, members: usize) -> String {
 
 // GET VPN row 216
 #[test]
-fn a_watch_among_key_servers_is_ignored_with_a_note_when_there_is_one() {
-    for set in [
+fn warns_about_dead_peer_detection_with_single_key_server() {
+    for setting in [
         "periodSeconds: 20",
         "retryPeriodSeconds: 3",
         "mode: OnDemand",
     ] {
-        let spec = format!("  keyServers: {{ replicas: 1, deadPeerDetection: {{ {set} }} }}\n");
+        let spec = format!("  keyServers: {{ replicas: 1, deadPeerDetection: {{ {setting} }} }}\n");
         assert_eq!(
-            said(&spec),
+            accepted_message(&spec),
             "revision abc; `keyServers.deadPeerDetection` is ignored: a single key server has no peers to monitor"
         );
     }
-    assert_eq!(said("  keyServers: { replicas: 1 }\n"), "revision abc");
+    assert_eq!(
+        accepted_message("  keyServers: { replicas: 1 }\n"),
+        "revision abc"
+    );
 }
 
 // GET VPN row 220
 #[test]
-fn a_watch_that_is_not_periodic_among_several_key_servers_is_warned_of() {
+fn warns_about_non_periodic_dead_peer_detection() {
     let with_mode = |mode: &str| {
-        said(&format!(
+        accepted_message(&format!(
             "  keyServers: {{ replicas: 3, deadPeerDetection: {{ mode: {mode} }} }}\n"
         ))
     };
     for mode in ["OnDemand", "Disabled"] {
         let message = with_mode(mode);
-        let wanted = format!("`keyServers.deadPeerDetection.mode` '{mode}' is ignored");
-        assert!(message.contains(&wanted), "{message}");
+        let expected = format!("`keyServers.deadPeerDetection.mode` '{mode}' is ignored");
+        assert!(message.contains(&expected), "{message}");
         assert!(message.ends_with("set it to 'Periodic'"), "{message}");
     }
     assert_eq!(with_mode("Periodic"), "revision abc");
 }
 
 #[test]
-fn fields_that_nothing_acts_on_are_named_when_they_are_set() {
-    let other = said("  keyServers: { deadPeerDetection: { periodSeconds: 30 } }\n");
+fn warns_about_fields_without_effect() {
+    let other = accepted_message("  keyServers: { deadPeerDetection: { periodSeconds: 30 } }\n");
     assert!(other.contains("has no effect"), "{other}");
     assert_eq!(
-        said("  keyServers: { registration: { interfaceName: wan0 } }\n"),
+        accepted_message("  keyServers: { registration: { interfaceName: wan0 } }\n"),
         "revision abc; `keyServers.registration.interfaceName` 'wan0' has no effect: key servers \
          accept registrations on every interface"
     );
     assert_eq!(
-        said("  keyServers: {}\n  registration: { memberLifetimeSeconds: 600 }\n"),
+        accepted_message("  keyServers: {}\n  registration: { memberLifetimeSeconds: 600 }\n"),
         "revision abc; setting memberLifetimeSeconds in `registration` has no effect: the IKE SA \
          is deleted a few seconds after a registration"
     );
-    let acted_on =
+    let effective =
         "requestLimit: 500, resourceThresholdPercent: 50, proposals: [{ dhGroup: X25519 }]";
     assert_eq!(
-        said(&format!(
-            "  keyServers: {{}}\n  registration: {{ {acted_on} }}\n"
+        accepted_message(&format!(
+            "  keyServers: {{}}\n  registration: {{ {effective} }}\n"
         )),
         "revision abc"
     );
@@ -122,10 +127,10 @@ fn fields_that_nothing_acts_on_are_named_when_they_are_set() {
 
 // GET VPN row 222
 #[test]
-fn a_limit_of_registrations_below_the_number_of_members_is_warned_of() {
+fn warns_about_request_limit_below_member_count() {
     let with_limit = |limit: usize, members| {
         let spec = format!("  keyServers: {{}}\n  registration: {{ requestLimit: {limit} }}\n");
-        said_with(&spec, members)
+        accepted_message_with_members(&spec, members)
     };
     assert_eq!(
         with_limit(11, 12),
@@ -137,11 +142,11 @@ fn a_limit_of_registrations_below_the_number_of_members_is_warned_of() {
 }
 
 #[test]
-fn two_key_servers_are_said_to_be_no_more_than_one() {
-    let message = said("  keyServers: { replicas: 2 }\n");
+fn warns_that_two_key_servers_add_no_redundancy() {
+    let message = accepted_message("  keyServers: { replicas: 2 }\n");
     assert!(message.contains("only one key server votes"), "{message}");
-    for enough in [1, 3] {
-        let spec = format!("  keyServers: {{ replicas: {enough} }}\n");
-        assert_eq!(said(&spec), "revision abc");
+    for replicas in [1, 3] {
+        let spec = format!("  keyServers: {{ replicas: {replicas} }}\n");
+        assert_eq!(accepted_message(&spec), "revision abc");
     }
 }

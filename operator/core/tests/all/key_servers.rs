@@ -3,18 +3,24 @@
 use crate::support::{group, load};
 use crds::v1alpha1::LogLevel;
 use k8s_openapi::api::core::v1::{EnvVar, PodSpec};
-use operator_core::key_server::admission::{Admission, faults};
-use operator_core::key_server::build::{config, objects, template_hash, with_claims_of};
-use operator_core::key_server::build::{meta, secrets};
-use operator_core::key_server::inputs::{Defaults, Inputs, guests};
-use operator_core::key_server::ownership::{Foreign, explain, is_ours, owners};
+use operator_core::key_server::admission::{KeyServerRestrictions, find_violations};
+use operator_core::key_server::build::{config, objects, template_hash, with_existing_claims};
+use operator_core::key_server::build::{object_meta, secrets};
+use operator_core::key_server::inputs::{Defaults, KeyServerInputs, guest_groups};
+use operator_core::key_server::ownership::{
+    ConflictingObject, conflict_message, is_owned, owner_references,
+};
 use operator_core::labels;
 use operator_core::traces::Collector;
 use serde_json::{Value, json};
 
 /// Returns the key server inputs for a group with `extra_spec` and the given operator settings.
-fn inputs(more: &str, collector: Option<&str>, image_pull_secrets: &[&str]) -> Inputs {
-    let objects = load(&group("voice", 7, more));
+fn inputs(
+    extra_spec: &str,
+    collector: Option<&str>,
+    image_pull_secrets: &[&str],
+) -> KeyServerInputs {
+    let objects = load(&group("voice", 7, extra_spec));
     let names = image_pull_secrets.iter();
     let defaults = Defaults {
         image: "keyserver".to_owned(),
@@ -23,38 +29,38 @@ fn inputs(more: &str, collector: Option<&str>, image_pull_secrets: &[&str]) -> I
         operator_namespace: "getvpn-system".to_owned(),
         traces: collector.map(|endpoint| Collector {
             endpoint: endpoint.to_owned(),
-            authorities: Some("trusted".to_owned()).filter(|_| endpoint.starts_with("https")),
+            ca_config_map: Some("trusted".to_owned()).filter(|_| endpoint.starts_with("https")),
         }),
     };
-    Inputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs")
+    KeyServerInputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs")
 }
 
-fn pod(inputs: &Inputs) -> PodSpec {
+fn pod(inputs: &KeyServerInputs) -> PodSpec {
     let set = objects(inputs).stateful_set.spec.expect("specified");
     set.template.spec.expect("specified")
 }
 
-fn environment(inputs: &Inputs) -> Vec<EnvVar> {
+fn environment(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     pod(inputs).containers.remove(0).env.expect("set")
 }
 
 #[test]
-fn key_servers_are_told_the_collector_and_replaced_to_hear_of_another() {
-    let told = inputs("", Some("http://collector:4318"), &[]);
-    let environment_of_told = environment(&told);
+fn collector_is_configured_and_changes_template_hash() {
+    let traced = inputs("", Some("http://collector:4318"), &[]);
+    let traced_env = environment(&traced);
     let value = |name: &str| {
-        let variable = environment_of_told.iter().find(|it| it.name == name);
+        let variable = traced_env.iter().find(|it| it.name == name);
         variable.and_then(|it| it.value.as_deref())
     };
     assert_eq!(
         value("OTEL_EXPORTER_OTLP_ENDPOINT"),
         Some("http://collector:4318")
     );
-    let who = format!(
+    let attributes = format!(
         "k8s.namespace.name={},k8s.pod.name=$(GETVPN_NAME)",
-        told.namespace
+        traced.namespace
     );
-    assert_eq!(value("OTEL_RESOURCE_ATTRIBUTES"), Some(who.as_str()));
+    assert_eq!(value("OTEL_RESOURCE_ATTRIBUTES"), Some(attributes.as_str()));
 
     let secure = pod(&inputs("", Some("https://collector:4318"), &[]));
     let container = &secure.containers[0];
@@ -77,48 +83,48 @@ fn key_servers_are_told_the_collector_and_replaced_to_hear_of_another() {
     let source = volume.and_then(|it| it.config_map.as_ref());
     assert_eq!(source.map(|it| it.name.as_str()), Some("trusted"));
 
-    let untold = inputs("", None, &[]);
-    let mut names = environment(&untold).into_iter().map(|it| it.name);
+    let untraced = inputs("", None, &[]);
+    let mut names = environment(&untraced).into_iter().map(|it| it.name);
     assert!(names.all(|name| !name.starts_with("OTEL_")));
-    assert_ne!(template_hash(&told), template_hash(&untold));
+    assert_ne!(template_hash(&traced), template_hash(&untraced));
     assert_ne!(
-        template_hash(&told),
+        template_hash(&traced),
         template_hash(&inputs("", Some("http://other:4318"), &[]))
     );
 }
 
 #[test]
-fn key_servers_name_the_secrets_for_their_image_and_are_made_again_to_use_them() {
+fn image_pull_secrets_are_set_and_change_template_hash() {
     let (with, without) = (inputs("", None, &["registry"]), inputs("", None, &[]));
-    let named = pod(&with)
+    let references = pod(&with)
         .image_pull_secrets
         .expect("image pull secrets are set");
-    assert_eq!(named.len(), 1);
-    assert_eq!(named[0].name, "registry");
+    assert_eq!(references.len(), 1);
+    assert_eq!(references[0].name, "registry");
     assert_eq!(pod(&without).image_pull_secrets, None);
     assert_ne!(template_hash(&with), template_hash(&without));
 }
 
 #[test]
-fn key_servers_log_as_much_as_their_group_says_and_are_made_again_for_it() {
-    let usual = inputs("", None, &[]);
-    let mut talkative = usual.clone();
-    talkative.key_servers.log_level = LogLevel::Debug;
-    for (inputs, level) in [(&usual, "info"), (&talkative, "debug")] {
+fn log_level_is_set_and_changes_template_hash() {
+    let baseline = inputs("", None, &[]);
+    let mut verbose = baseline.clone();
+    verbose.key_servers.log_level = LogLevel::Debug;
+    for (inputs, level) in [(&baseline, "info"), (&verbose, "debug")] {
         let arguments = pod(inputs).containers.remove(0).args.expect("arguments");
         let mut pairs = arguments.windows(2);
         assert!(pairs.any(|pair| pair == ["--log", level]), "{arguments:?}");
     }
-    assert_ne!(template_hash(&usual), template_hash(&talkative));
+    assert_ne!(template_hash(&baseline), template_hash(&verbose));
 }
 
 /// During an upgrade, key servers from earlier releases read the new configuration file and reject
 /// unknown fields.
 #[test]
-fn the_configuration_file_has_no_more_than_it_needs() {
+fn config_file_has_only_required_fields() {
     let mut inputs = inputs("", None, &[]);
     inputs.namespace = "wan".to_owned();
-    let file: Value = serde_saphyr::from_str(&config::text(&inputs)).expect("a file");
+    let file: Value = serde_saphyr::from_str(&config::render_yaml(&inputs)).expect("a file");
     let member = |name: &str, priority: u8| json!({ "name": name, "priority": priority });
     assert_eq!(
         file,
@@ -157,18 +163,19 @@ fn the_configuration_file_has_no_more_than_it_needs() {
 
 /// The alert for overdue certificate renewals depends on `certificateRenewBeforeSeconds`.
 #[test]
-fn key_servers_are_told_when_the_operator_renews_their_certificates() {
-    let told = |lifetimes: &str| {
-        let more = format!("  authentication: {{ certificate: {{ {lifetimes} }} }}\n");
-        let file: Value = serde_saphyr::from_str(&config::text(&inputs(&more, None, &[])))
-            .expect("a configuration file");
+fn config_includes_certificate_renewal_window() {
+    let renew_before = |lifetimes: &str| {
+        let extra_spec = format!("  authentication: {{ certificate: {{ {lifetimes} }} }}\n");
+        let file: Value =
+            serde_saphyr::from_str(&config::render_yaml(&inputs(&extra_spec, None, &[])))
+                .expect("a configuration file");
         file["metrics"]["certificateRenewBeforeSeconds"].clone()
     };
-    assert_eq!(told(""), 30 * 86_400);
-    assert_eq!(told("renewBeforeSeconds: 600"), 600);
+    assert_eq!(renew_before(""), 30 * 86_400);
+    assert_eq!(renew_before("renewBeforeSeconds: 600"), 600);
     let short = "durationSeconds: 3600, renewBeforeSeconds: 3000";
     assert_eq!(
-        told(short),
+        renew_before(short),
         1800,
         "the window is capped at half the lifetime"
     );
@@ -177,7 +184,7 @@ fn key_servers_are_told_when_the_operator_renews_their_certificates() {
 /// Member pods always have certificates from the operator's CA, even if another CA issued the key
 /// servers' certificate.
 #[test]
-fn the_certificate_of_a_user_is_mounted_with_the_authorities_that_the_operator_wrote_down() {
+fn mounts_user_certificate_with_operator_trust_bundle() {
     let own = inputs(
         "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n",
         None,
@@ -206,34 +213,34 @@ fn the_certificate_of_a_user_is_mounted_with_the_authorities_that_the_operator_w
 }
 
 #[test]
-fn a_stateful_set_that_is_there_keeps_its_claims_and_follows_in_everything_else() {
+fn existing_stateful_set_keeps_only_its_claim_templates() {
     let mut inputs = inputs("", None, &[]);
-    let present = objects(&inputs).stateful_set;
+    let existing = objects(&inputs).stateful_set;
     inputs.key_servers.storage.size = "2Gi".to_owned();
     inputs.image = "another".to_owned();
-    let wanted = objects(&inputs).stateful_set;
-    let applied = with_claims_of(wanted.clone(), &present).spec;
+    let desired = objects(&inputs).stateful_set;
+    let applied = with_existing_claims(desired.clone(), &existing).spec;
     let applied = applied.expect("specified");
-    let (present, wanted) = (present.spec, wanted.spec);
-    let (present, wanted) = (present.expect("specified"), wanted.expect("specified"));
+    let (existing, desired) = (existing.spec, desired.spec);
+    let (existing, desired) = (existing.expect("specified"), desired.expect("specified"));
     assert_ne!(
-        wanted.volume_claim_templates,
-        present.volume_claim_templates
+        desired.volume_claim_templates,
+        existing.volume_claim_templates
     );
     assert_eq!(
         applied.volume_claim_templates,
-        present.volume_claim_templates
+        existing.volume_claim_templates
     );
-    assert_eq!(applied.template, wanted.template);
+    assert_eq!(applied.template, desired.template);
 }
 
 #[test]
-fn guests_share_key_servers_while_they_agree_and_the_older_one_stays() {
+fn older_guest_wins_authentication_conflict() {
     let guest = |name: &str, number: i32, secret: &str| {
-        let more = format!(
+        let extra_spec = format!(
             "  keyServersFrom: {{ groupRef: {{ name: voice }} }}\n  authorization: {{ mode: PreSharedKey, addresses: [10.1.0.0/16] }}\n  authentication: {{ mode: PreSharedKey, preSharedKeySecretRef: {{ name: {secret} }} }}\n"
         );
-        group(name, number, &more)
+        group(name, number, &extra_spec)
     };
     let text = [
         group("voice", 1, ""),
@@ -245,27 +252,27 @@ fn guests_share_key_servers_while_they_agree_and_the_older_one_stays() {
     for (group, second) in objects.groups.iter_mut().zip([0, 9, 1, 5]) {
         group.metadata.creation_timestamp = operator_core::conditions::time_from_millis(second);
     }
-    let (accepted, refused) = guests(&objects.groups[0], &objects.groups);
+    let (accepted, rejected) = guest_groups(&objects.groups[0], &objects.groups);
     let names: Vec<_> = accepted
         .iter()
         .filter_map(|group| group.metadata.name.as_deref())
         .collect();
     assert_eq!(names, ["old", "same"]);
-    assert_eq!(refused.len(), 1);
-    assert_eq!(refused[0].name, "young");
+    assert_eq!(rejected.len(), 1);
+    assert_eq!(rejected[0].name, "young");
     assert!(
-        refused[0].message.contains("`a`, the Secret of `old`"),
+        rejected[0].message.contains("`a`, the Secret of `old`"),
         "{}",
-        refused[0]
+        rejected[0]
     );
 }
 
 #[test]
-fn an_object_is_the_groups_by_its_controller_or_as_a_backup_gives_it_back() {
+fn owns_controlled_and_restored_objects() {
     let mut inputs = inputs("", None, &[]);
     inputs.uid = "now".to_owned();
-    let wanted = meta(&inputs, "voice-ks".to_owned());
-    let labels = json!(labels::of_group("voice"));
+    let desired = object_meta(&inputs, "voice-ks".to_owned());
+    let labels = json!(labels::for_group("voice"));
     let controller = |kind: &str, name: &str, uid: &str| {
         json!([{
             "apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "name": name, "uid": uid, "controller": true,
@@ -275,7 +282,7 @@ fn an_object_is_the_groups_by_its_controller_or_as_a_backup_gives_it_back() {
     let earlier = controller("GetVpnGroup", "voice", "earlier");
     let another = controller("GetVpnGroup", "video", "now, too");
     let theirs = controller("Certificate", "voice", "theirs");
-    let partly = json!({ "app.kubernetes.io/managed-by": "Helm", labels::GROUP: "voice" });
+    let partial_labels = json!({ "app.kubernetes.io/managed-by": "Helm", labels::GROUP: "voice" });
     let none = Value::Null;
     for (labels, owners, expected) in [
         (&labels, &ours, true),
@@ -283,89 +290,102 @@ fn an_object_is_the_groups_by_its_controller_or_as_a_backup_gives_it_back() {
         (&labels, &none, true),
         (&labels, &earlier, true),
         (&none, &none, false),
-        (&partly, &none, false),
+        (&partial_labels, &none, false),
         (&none, &earlier, false),
         (&labels, &another, false),
         (&labels, &theirs, false),
-        (&json!(labels::of_group("video")), &none, false),
-        (&json!(labels::of_operator()), &none, false),
+        (&json!(labels::for_group("video")), &none, false),
+        (&json!(labels::for_operator()), &none, false),
     ] {
-        let present = json!({ "labels": labels, "ownerReferences": owners });
-        let present = serde_json::from_value(present).expect("metadata");
-        assert_eq!(is_ours(&wanted, &present), expected, "{present:?}");
+        let existing = json!({ "labels": labels, "ownerReferences": owners });
+        let existing = serde_json::from_value(existing).expect("metadata");
+        assert_eq!(is_owned(&desired, &existing), expected, "{existing:?}");
     }
 }
 
 #[test]
-fn an_earlier_group_of_the_name_controls_its_objects_no_more() {
+fn demotes_controller_reference_of_earlier_group() {
     let mut inputs = inputs("", None, &[]);
-    let mut all = |uid: &str| {
+    let mut objects_for = |uid: &str| {
         uid.clone_into(&mut inputs.uid);
         (
-            meta(&inputs, "voice-ks".to_owned()),
-            secrets::sealing(&inputs, ""),
+            object_meta(&inputs, "voice-ks".to_owned()),
+            secrets::sealing_secret(&inputs, ""),
         )
     };
-    let ((earlier, _), (now, sealing)) = (all("earlier"), all("now"));
-    assert_eq!(owners(&now, &now), now.owner_references);
-    let owners = owners(&now, &earlier).expect("owners");
+    let ((earlier, _), (current, sealing)) = (objects_for("earlier"), objects_for("now"));
+    assert_eq!(
+        owner_references(&current, &current),
+        current.owner_references
+    );
+    let owners = owner_references(&current, &earlier).expect("owners");
     let owners: Vec<_> = owners
         .iter()
         .map(|owner| (owner.uid.as_str(), owner.controller))
         .collect();
     assert_eq!(owners, [("now", Some(true)), ("earlier", Some(false))]);
-    assert!(is_ours(&now, &sealing.metadata));
+    assert!(is_owned(&current, &sealing.metadata));
 }
 
 #[test]
-fn whoever_reads_that_names_are_taken_learns_which_and_what_to_do() {
-    let object = |kind: &str, name: &str, group: Option<&str>| Foreign {
+fn conflict_message_lists_objects_and_remedy() {
+    let object = |kind: &str, name: &str, group: Option<&str>| ConflictingObject {
         kind: kind.to_owned(),
         name: name.to_owned(),
         group: group.map(str::to_owned),
     };
     let secret = object("Secret", "news-admin", Some("news"));
     assert_eq!(
-        explain(std::slice::from_ref(&secret)),
+        conflict_message(std::slice::from_ref(&secret)),
         "Secret `news-admin` is not owned by this group, which needs the name and will not modify it: delete it or recreate it under another name, or give the group another name"
     );
     let map = object("ConfigMap", "news-ks", Some("news"));
     let set = object("StatefulSet", "news-ks", Some("news"));
-    let both = explain(&[secret, map, set]);
+    let both = conflict_message(&[secret, map, set]);
     let names = "Secret `news-admin`, ConfigMap `news-ks` and StatefulSet `news-ks` are not owned";
     assert!(both.starts_with(names), "{both}");
-    let ours = explain(&[object("ConfigMap", "getvpn-enrolment", None)]);
+    let ours = conflict_message(&[object("ConfigMap", "getvpn-enrolment", None)]);
     assert!(ours.ends_with("under another name"), "{ours}");
 }
 
 #[test]
-fn a_group_gets_no_program_no_secret_and_no_member_that_somebody_else_admits() {
-    let fields = |more: &str, images: &[&str], certified: Option<&str>| -> Vec<String> {
-        let objects = load(&group("voice", 7, more));
-        let admission = Admission {
-            images: images.iter().map(|image| (*image).to_owned()).collect(),
-            is_restricted: true,
+fn restricts_images_secrets_and_external_ca_members() {
+    let fields =
+        |extra_spec: &str, images: &[&str], certificate_name: Option<&str>| -> Vec<String> {
+            let objects = load(&group("voice", 7, extra_spec));
+            let restrictions = KeyServerRestrictions {
+                images: images.iter().map(|image| (*image).to_owned()).collect(),
+                is_restricted: true,
+            };
+            let names = certificate_name.map(|name| vec![name.to_owned()]);
+            let (host, inputs) = (&objects.groups[0], inputs(extra_spec, None, &[]));
+            let found = find_violations(
+                host,
+                &inputs,
+                &restrictions,
+                "keyserver:1",
+                names.as_deref(),
+            );
+            found.into_iter().map(|violation| violation.field).collect()
         };
-        let names = certified.map(|name| vec![name.to_owned()]);
-        let (host, inputs) = (&objects.groups[0], inputs(more, None, &[]));
-        let found = faults(host, &inputs, &admission, "keyserver:1", names.as_deref());
-        found.into_iter().map(|fault| fault.field).collect()
-    };
     let none: [&str; 0] = [];
     assert_eq!(fields("", &[], None), none);
     let namespace = inputs("", None, &[]).namespace;
     let own = crds::pod::key_server_identity("voice-ks", &namespace);
-    let given = "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n";
+    let user_secret = "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n";
     let subjects = format!(
-        "{given}  identity: DistinguishedName\n  authorization: {{ mode: Certificate, subjects: [\"CN=*,O=Example\"] }}\n"
+        "{user_secret}  identity: DistinguishedName\n  authorization: {{ mode: Certificate, subjects: [\"CN=*,O=Example\"] }}\n"
     );
     assert_eq!(fields(&subjects, &[], Some(&own)), none);
     assert_eq!(
         fields(&subjects, &[], Some("www.example.com")),
         ["spec.authentication.certificate.secretRef"]
     );
-    assert_eq!(fields(given, &[], Some(&own)), ["spec.authorization.mode"]);
-    let image = |admitted: &[&str]| {
+    assert_eq!(
+        fields(user_secret, &[], Some(&own)),
+        ["spec.authorization.mode"]
+    );
+    let image = |allowed: &[&str]| {
         let mut objects = load(&group("voice", 7, ""));
         let host = &mut objects.groups[0];
         let key_servers = host
@@ -376,11 +396,11 @@ fn a_group_gets_no_program_no_secret_and_no_member_that_somebody_else_admits() {
         key_servers.image = Some("registry.example/anything:1".to_owned());
         let mut inputs = inputs("", None, &[]);
         inputs.image = "registry.example/anything:1".to_owned();
-        let admission = Admission {
-            images: admitted.iter().map(|image| (*image).to_owned()).collect(),
+        let restrictions = KeyServerRestrictions {
+            images: allowed.iter().map(|image| (*image).to_owned()).collect(),
             is_restricted: true,
         };
-        faults(host, &inputs, &admission, "keyserver:1", None).len()
+        find_violations(host, &inputs, &restrictions, "keyserver:1", None).len()
     };
     assert_eq!(image(&[]), 1);
     assert_eq!(image(&["registry.example"]), 1);

@@ -2,26 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{association, group, injected, load, member, permit};
+use crate::support::{association, group, injection_allowed, load, member, permit};
 use crds::admin::status::{MemberActivity, MemberRow};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::conditions::{READY, find, time_from_millis};
-use operator_core::group_member::coverage::{Place, TRAFFIC_IN_CLEAR, finding};
-use operator_core::group_member::pods::{MemberPod, is_concerned, outsiders, without_sidecar};
+use operator_core::group_member::coverage::{
+    PodAddresses, TRAFFIC_IN_CLEAR, unencrypted_traffic_condition,
+};
+use operator_core::group_member::pods::{
+    MemberPod, belongs_to_member, count_outsiders, uninjected_pod_names,
+};
 use operator_core::group_member::status::{
-    Facts, MULTICAST_UNAVAILABLE, POLICY_IN_SYNC, REGISTERED, status, status_with,
+    MULTICAST_UNAVAILABLE, MemberStatusInputs, POLICY_IN_SYNC, REGISTERED, status,
+    status_with_conditions,
 };
 use operator_core::group_member::warnings::member_warnings;
-use operator_core::key_server::status::Members;
-use operator_core::selection::Selectors;
+use operator_core::key_server::status::MemberCounts;
+use operator_core::selection::SelectorIndex;
 use operator_core::{group::validate, policy::build};
 use serde_json::{Value, json};
 
 /// Returns the YAML for the group `voice` and a GroupMember that references it.
-fn in_group(name: &str, more: &str) -> String {
-    [group("voice", 7, ""), member(name, "voice", more)].concat()
+fn group_with_member(name: &str, extra_spec: &str) -> String {
+    [group("voice", 7, ""), member(name, "voice", extra_spec)].concat()
 }
 
 fn pod(number: u8) -> MemberPod {
@@ -33,10 +38,10 @@ fn pod(number: u8) -> MemberPod {
         ready: true,
         on_node: false,
         sidecar_image: Some("sidecar:1".to_owned()),
-        waiting: None,
+        waiting_reason: None,
         no_tun_device: false,
-        made: None,
-        ends: false,
+        created: None,
+        runs_to_completion: false,
     }
 }
 
@@ -61,15 +66,15 @@ fn row(number: u8, missed_rekeys: u32) -> (String, MemberRow) {
 
 // GET VPN row 193
 #[test]
-fn a_change_that_some_pods_did_not_take_is_not_done_and_they_are_named() {
-    let mut objects = load(&in_group("phones", ""));
+fn pods_that_missed_a_rekey_are_listed_and_block_readiness() {
+    let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let pods: Vec<MemberPod> = (1..=5).map(pod).collect();
     let reports = BTreeMap::new();
-    let judge = |missed: &[u8]| {
+    let evaluate = |missed: &[u8]| {
         let rows = (1..=5).map(|number| row(number, u32::from(missed.contains(&number))));
         let registered: BTreeMap<String, MemberRow> = rows.collect();
-        status(&Facts {
+        status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -79,23 +84,23 @@ fn a_change_that_some_pods_did_not_take_is_not_done_and_they_are_named() {
             registered: Some(&registered),
             reports: &reports,
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         })
     };
-    let done = judge(&[]);
-    let holds = |status: &crds::v1alpha1::GroupMemberStatus, kind| {
+    let in_sync = evaluate(&[]);
+    let status_and_reason = |status: &crds::v1alpha1::GroupMemberStatus, kind| {
         let condition = find(&status.conditions, kind).expect("a condition");
         (condition.status.clone(), condition.reason.clone())
     };
-    assert_eq!(holds(&done, READY).0, "True");
-    assert_eq!(holds(&done, POLICY_IN_SYNC).0, "True");
-    let partial = judge(&[2, 4]);
+    assert_eq!(status_and_reason(&in_sync, READY).0, "True");
+    assert_eq!(status_and_reason(&in_sync, POLICY_IN_SYNC).0, "True");
+    let partial = evaluate(&[2, 4]);
     assert_eq!(
-        holds(&partial, POLICY_IN_SYNC),
+        status_and_reason(&partial, POLICY_IN_SYNC),
         ("False".to_owned(), "StalePolicy".to_owned())
     );
     assert_eq!(
-        holds(&partial, READY).0,
+        status_and_reason(&partial, READY).0,
         "False",
         "stale pods block readiness"
     );
@@ -103,22 +108,25 @@ fn a_change_that_some_pods_did_not_take_is_not_done_and_they_are_named() {
         .expect("the condition exists")
         .message;
     assert!(message.contains("2 pods did not acknowledge"), "{message}");
-    let named: Vec<_> = partial
+    let unhealthy: Vec<_> = partial
         .unhealthy
         .iter()
         .map(|pod| (pod.pod_name.as_str(), pod.reason.as_str()))
         .collect();
-    assert_eq!(named, [("web-2", "StalePolicy"), ("web-4", "StalePolicy")]);
+    assert_eq!(
+        unhealthy,
+        [("web-2", "StalePolicy"), ("web-4", "StalePolicy")]
+    );
 }
 
 /// Members report to different operator replicas, so this replica's report may predate the
 /// registration.
 #[test]
-fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
-    let mut objects = load(&in_group("phones", ""));
+fn stale_report_does_not_override_key_servers_and_probe() {
+    let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let mut pods: Vec<MemberPod> = (1..=2).map(pod).collect();
-    let earlier = MemberReport {
+    let stale_report = MemberReport {
         fail_closed_active: true,
         groups: vec![GroupReport {
             group_id: 7,
@@ -128,9 +136,9 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
         }],
         ..MemberReport::default()
     };
-    let reports = BTreeMap::from([("uid-2".to_owned(), earlier)]);
-    let judge = |pods: &[MemberPod], registered: Option<&BTreeMap<String, MemberRow>>| {
-        let status = status(&Facts {
+    let reports = BTreeMap::from([("uid-2".to_owned(), stale_report)]);
+    let evaluate = |pods: &[MemberPod], registered: Option<&BTreeMap<String, MemberRow>>| {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -140,18 +148,18 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
             registered,
             reports: &reports,
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
-        let counted = status.pods.expect("counts");
-        (counted.registered, counted.fail_closed_active)
+        let counts = status.pods.expect("counts");
+        (counts.registered, counts.fail_closed_active)
     };
     // Count the fail-closed pods as the group's status does.
-    let held_back = |pods: &[MemberPod]| {
+    let fail_closed_count = |pods: &[MemberPod]| {
         let now = time_from_millis(0).expect("a time");
-        let mut counted = Members::default();
+        let mut counts = MemberCounts::default();
         for pod in pods {
             let report = reports.get(&pod.uid).cloned();
-            counted.count(
+            counts.add_pod(
                 pod,
                 pod.is_registered(Some(true)),
                 report,
@@ -159,23 +167,23 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
                 &now,
             );
         }
-        counted.fail_closed_active
+        counts.fail_closed_active
     };
     let rows = BTreeMap::from([row(1, 0), row(2, 0)]);
-    assert_eq!(judge(&pods, Some(&rows)), (2, 0));
-    assert_eq!(held_back(&pods), 0);
+    assert_eq!(evaluate(&pods, Some(&rows)), (2, 0));
+    assert_eq!(fail_closed_count(&pods), 0);
     // While the key servers cannot be queried, the readiness probe alone determines registration.
-    assert_eq!(judge(&pods, None), (2, 0));
+    assert_eq!(evaluate(&pods, None), (2, 0));
     pods[1].ready = false;
-    assert_eq!(judge(&pods, None), (1, 1));
-    assert_eq!(judge(&pods, Some(&rows)), (1, 1));
-    assert_eq!(held_back(&pods), 1);
+    assert_eq!(evaluate(&pods, None), (1, 1));
+    assert_eq!(evaluate(&pods, Some(&rows)), (1, 1));
+    assert_eq!(fail_closed_count(&pods), 1);
 }
 
 /// Returns the reason and message of the `Registered` condition when the only pod is unregistered
 /// and reports `reason`.
 fn unregistered(reason: &str, exposed: bool) -> (String, String) {
-    let objects = load(&in_group("phones", ""));
+    let objects = load(&group_with_member("phones", ""));
     let report = MemberReport {
         groups: vec![GroupReport {
             group_id: 7,
@@ -185,7 +193,7 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         }],
         ..MemberReport::default()
     };
-    let status = status(&Facts {
+    let status = status(&MemberStatusInputs {
         member: &objects.members[0],
         now: time_from_millis(0).expect("a time"),
         rejection: None,
@@ -195,36 +203,36 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         registered: Some(&BTreeMap::new()),
         reports: &BTreeMap::from([("uid-1".to_owned(), report)]),
         sidecar_image: "sidecar:1",
-        injection: injected(),
+        injection: injection_allowed(),
     });
     let condition = find(&status.conditions, REGISTERED).expect("the condition exists");
     (condition.reason.clone(), condition.message.clone())
 }
 
 #[test]
-fn a_member_that_is_not_admitted_is_told_from_one_that_finds_no_key_server() {
-    let reason = |said: &str| unregistered(said, false).0;
+fn distinguishes_unauthorized_member_from_unreachable_key_server() {
+    let reason = |reported: &str| unregistered(reported, false).0;
     assert_eq!(reason("NotAuthorized"), "AuthorizationFailed");
     assert_eq!(reason("KeyServerUnreachable"), "SomeUnregistered");
 }
 
 #[test]
-fn a_pod_that_sends_in_clear_what_the_group_protects_is_told_from_one_that_holds_it_back() {
+fn distinguishes_exposed_pod_from_fail_closed_pod() {
     let message = |exposed| unregistered("KeyServerUnreachable", exposed).1;
     assert_eq!(message(false), "1 of 1 pods are not registered");
     assert!(message(true).ends_with("is sent unencrypted by 1 of them"));
 }
 
 #[test]
-fn pods_in_the_network_of_their_node_count_for_the_member_that_chooses_them() {
+fn counts_host_network_pods_for_selecting_member() {
     let objects = load(
         &[
-            in_group("phones", "  podSelector: { matchLabels: { app: phone } }\n"),
+            group_with_member("phones", "  podSelector: { matchLabels: { app: phone } }\n"),
             member("files", "voice", ""),
         ]
         .concat(),
     );
-    let members = Selectors::new(&objects.members);
+    let members = SelectorIndex::new(&objects.members);
     let outsider = |phase: &str, mut labels: Value, named: &str| -> Pod {
         labels["getvpn.dev/role"] = json!("outsider");
         let annotations = json!({ "getvpn.dev/group-members": named });
@@ -243,23 +251,23 @@ fn pods_in_the_network_of_their_node_count_for_the_member_that_chooses_them() {
         outsider("Running", json!({}), "files,phones"),
         outsider("Running", opted_out, ""),
     ];
-    assert_eq!(outsiders(&pods, "phones", &members), 2);
-    assert_eq!(outsiders(&pods, "files", &members), 1);
+    assert_eq!(count_outsiders(&pods, "phones", &members), 2);
+    assert_eq!(count_outsiders(&pods, "files", &members), 1);
 }
 
 #[test]
-fn pods_that_were_there_before_their_member_are_found_until_they_end_or_opt_out() {
-    let objects = load(&in_group(
+fn finds_uninjected_pods_unless_terminating_or_opted_out() {
+    let objects = load(&group_with_member(
         "phones",
         "  podSelector: { matchLabels: { app: phone } }\n",
     ));
-    let members = Selectors::new(&objects.members);
+    let members = SelectorIndex::new(&objects.members);
     let pod = |name: &str, labels: Value| -> Pod {
         let metadata = json!({ "name": name, "labels": labels });
         serde_json::from_value(json!({ "metadata": metadata })).expect("a pod")
     };
-    let mut leaving = pod("leaving", json!({ "app": "phone" }));
-    leaving.metadata.deletion_timestamp = time_from_millis(0);
+    let mut terminating = pod("leaving", json!({ "app": "phone" }));
+    terminating.metadata.deletion_timestamp = time_from_millis(0);
     let pods = [
         pod("old-2", json!({ "app": "phone" })),
         pod("old-1", json!({ "app": "phone", "getvpn.dev/inject": "" })),
@@ -272,29 +280,29 @@ fn pods_that_were_there_before_their_member_are_found_until_they_end_or_opt_out(
             "meant",
             json!({ "app": "phone", "getvpn.dev/inject": "disabled" }),
         ),
-        leaving,
+        terminating,
     ];
-    let concerned: Vec<_> = pods
+    let member_pods: Vec<_> = pods
         .iter()
-        .filter(|pod| is_concerned(pod, "phones", &members))
+        .filter(|pod| belongs_to_member(pod, "phones", &members))
         .filter_map(|pod| pod.metadata.name.as_deref())
         .collect();
     assert_eq!(
-        concerned,
+        member_pods,
         ["member"],
         "a pod injected for another GroupMember is adopted"
     );
-    let found = without_sidecar(pods.iter().map(|pod| &pod.metadata), "phones", &members);
+    let found = uninjected_pod_names(pods.iter().map(|pod| &pod.metadata), "phones", &members);
     assert_eq!(found, ["old-1", "old-2"]);
 }
 
 #[test]
 fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
-    let mut objects = load(&in_group("phones", ""));
+    let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
-    let judge = |pods: &[MemberPod], names: &[&str]| {
+    let evaluate = |pods: &[MemberPod], names: &[&str]| {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let status = status(&Facts {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -304,35 +312,38 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
             registered: Some(&BTreeMap::new()),
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
-        let of = |kind| {
+        let condition = |kind| {
             find(&status.conditions, kind)
                 .expect("the condition exists")
                 .clone()
         };
-        let (ready, registered) = (of(READY), of(REGISTERED));
+        let (ready, registered) = (condition(READY), condition(REGISTERED));
         assert_eq!(ready.status, registered.status);
         (registered.status, registered.reason, registered.message)
     };
-    let (holds, reason, message) = judge(&[], &["old-1", "old-2"]);
-    assert_eq!((holds.as_str(), reason.as_str()), ("False", "NoSidecar"));
-    let words = "2 pods have no sidecar and send unencrypted: `old-1`, `old-2`; restart them";
-    assert!(message.starts_with(words), "{message}");
+    let (condition_status, reason, message) = evaluate(&[], &["old-1", "old-2"]);
+    assert_eq!(
+        (condition_status.as_str(), reason.as_str()),
+        ("False", "NoSidecar")
+    );
+    let expected = "2 pods have no sidecar and send unencrypted: `old-1`, `old-2`; restart them";
+    assert!(message.starts_with(expected), "{message}");
     // The message still includes the problems of the pods that have a sidecar.
-    let (_, reason, message) = judge(&[pod(1)], &["old-1"]);
+    let (_, reason, message) = evaluate(&[pod(1)], &["old-1"]);
     assert_eq!(reason, "NoSidecar");
-    let words =
+    let expected =
         "1 of 1 pods are not registered; 1 pod has no sidecar and sends unencrypted: `old-1`";
-    assert!(message.starts_with(words), "{message}");
-    assert_eq!(judge(&[], &[]).0, "True");
+    assert!(message.starts_with(expected), "{message}");
+    assert_eq!(evaluate(&[], &[]).0, "True");
 }
 
 #[test]
-fn no_pod_is_registered_with_a_group_that_there_is_not() {
-    let objects = load(&in_group("phones", ""));
+fn no_pod_is_registered_with_missing_group() {
+    let objects = load(&group_with_member("phones", ""));
     let registered = |group| {
-        let status = status(&Facts {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -344,7 +355,7 @@ fn no_pod_is_registered_with_a_group_that_there_is_not() {
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         status.pods.expect("pod counts").registered
     };
@@ -353,8 +364,8 @@ fn no_pod_is_registered_with_a_group_that_there_is_not() {
 }
 
 #[test]
-fn a_sidecar_that_ended_without_a_tun_device_says_so_until_it_is_ready() {
-    let view = |ready: bool, message: &str| {
+fn reports_missing_tun_device_until_sidecar_is_ready() {
+    let no_tun_device = |ready: bool, message: &str| {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": { "name": "a" },
             "spec": { "containers": [] },
@@ -366,21 +377,21 @@ fn a_sidecar_that_ended_without_a_tun_device_says_so_until_it_is_ready() {
         .expect("a pod");
         MemberPod::new(&pod).expect("a view").no_tun_device
     };
-    let last_words = format!("gm-sidecar: {NO_TUN_DEVICE}; ask the node's administrator");
-    assert!(view(false, &last_words));
-    assert!(!view(true, &last_words));
-    assert!(!view(false, "gm-sidecar: killed"));
+    let termination_message = format!("gm-sidecar: {NO_TUN_DEVICE}; ask the node's administrator");
+    assert!(no_tun_device(false, &termination_message));
+    assert!(!no_tun_device(true, &termination_message));
+    assert!(!no_tun_device(false, "gm-sidecar: killed"));
 }
 
 // GET VPN row 169
 #[test]
-fn a_flow_that_stays_in_clear_but_is_not_freed_before_registration_is_pointed_out() {
-    let message = |closed: &str| {
+fn warns_about_bypass_flow_blocked_before_registration() {
+    let message = |fail_closed: &str| {
         let text = format!(
-            "  podSelector: {{ matchLabels: {{ app: phone }} }}\n  bypass: [{{ name: ospf, protocol: OSPF }}]\n  failClosed: {closed}\n"
+            "  podSelector: {{ matchLabels: {{ app: phone }} }}\n  bypass: [{{ name: ospf, protocol: OSPF }}]\n  failClosed: {fail_closed}\n"
         );
-        let objects = load(&in_group("phones", &text));
-        let status = status(&Facts {
+        let objects = load(&group_with_member("phones", &text));
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -390,7 +401,7 @@ fn a_flow_that_stays_in_clear_but_is_not_freed_before_registration_is_pointed_ou
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         find(&status.conditions, READY)
             .expect("the condition exists")
@@ -401,42 +412,45 @@ fn a_flow_that_stays_in_clear_but_is_not_freed_before_registration_is_pointed_ou
         message("{ localBypass: Exclude }"),
         "all pods are healthy; flow `ospf` of `bypass` is dropped until the first registration, because it is not listed in `failClosed.allowClear`"
     );
-    for quiet in [
+    for valid in [
         "{ localBypass: Include }",
         "{ localBypass: Exclude, allowClear: [{ name: routing, protocol: OSPF }] }",
     ] {
-        assert_eq!(message(quiet), "all pods are healthy", "{quiet}");
+        assert_eq!(message(valid), "all pods are healthy", "{valid}");
     }
 }
 
 // GET VPN row 174
 #[test]
-fn a_gateway_that_nobody_could_reach_before_its_first_registration_is_pointed_out() {
-    let words = |more: &str| {
-        let objects = load(&member("gateway", "voice", more));
+fn warns_about_gateway_without_management_access() {
+    let warnings = |extra_spec: &str| {
+        let objects = load(&member("gateway", "voice", extra_spec));
         member_warnings(&objects.members[0])
     };
-    let freed = |flow: &str| words(&format!("  failClosed: {{ allowClear: [{flow}] }}\n"));
+    let with_allowed =
+        |flow: &str| warnings(&format!("  failClosed: {{ allowClear: [{flow}] }}\n"));
     for locked in [
-        words(""),
-        freed("{ name: routing, protocol: OSPF }"),
-        freed("{ name: dns, protocol: TCP, sourcePorts: [\"53\"] }"),
+        warnings(""),
+        with_allowed("{ name: routing, protocol: OSPF }"),
+        with_allowed("{ name: dns, protocol: TCP, sourcePorts: [\"53\"] }"),
         // A flow for the machine's own outgoing connections allows no management access.
-        freed("{ name: updates, protocol: TCP, destinationPorts: [\"443\"] }"),
-        freed("{ name: eigrp, protocolNumber: 88 }"),
+        with_allowed("{ name: updates, protocol: TCP, destinationPorts: [\"443\"] }"),
+        with_allowed("{ name: eigrp, protocolNumber: 88 }"),
     ] {
         assert_eq!(locked.len(), 1, "{locked:?}");
         assert!(locked[0].contains("locks you out"), "{locked:?}");
     }
     for open in [
-        freed("{ name: ssh, protocol: TCP, sourcePorts: [\"22\"], destination: 192.0.2.0/24 }"),
-        freed("{ name: manager, protocol: TCP, sourcePorts: [\"400-500\"] }"),
-        freed(
+        with_allowed(
+            "{ name: ssh, protocol: TCP, sourcePorts: [\"22\"], destination: 192.0.2.0/24 }",
+        ),
+        with_allowed("{ name: manager, protocol: TCP, sourcePorts: [\"400-500\"] }"),
+        with_allowed(
             "{ name: clients, protocol: TCP, sourcePorts: [\"22\"], destinationPorts: [\"1024-65535\"] }",
         ),
-        freed("{ name: everything-there, destination: 192.0.2.7/32 }"),
-        words("  failureMode: FailOpen\n"),
-        words("  podSelector: { matchLabels: { app: phone } }\n"),
+        with_allowed("{ name: everything-there, destination: 192.0.2.7/32 }"),
+        warnings("  failureMode: FailOpen\n"),
+        warnings("  podSelector: { matchLabels: { app: phone } }\n"),
     ] {
         assert_eq!(open, Vec::<String>::new());
     }
@@ -444,7 +458,7 @@ fn a_gateway_that_nobody_could_reach_before_its_first_registration_is_pointed_ou
 
 // GET VPN row 178
 #[test]
-fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is_meant() {
+fn annotation_suppresses_lockout_warning() {
     let message = |access: Option<&str>| {
         let mut objects = load(
             &[
@@ -461,7 +475,7 @@ fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is
             let name = "getvpn.dev/management-access".to_owned();
             BTreeMap::from([(name, access.to_owned())])
         });
-        let status = status(&Facts {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -471,19 +485,19 @@ fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         let ready = find(&status.conditions, READY).expect("the condition exists");
         ready.message.clone()
     };
-    for asked in [None, Some(""), Some("everybody")] {
-        let said = message(asked);
-        assert!(said.contains("locks you out"), "{said}");
+    for annotation in [None, Some(""), Some("everybody")] {
+        let warning = message(annotation);
+        assert!(warning.contains("locks you out"), "{warning}");
         assert!(
-            said.ends_with(
+            warning.ends_with(
                 "if this is intended, annotate the GroupMember with `getvpn.dev/management-access: none`"
             ),
-            "{said}"
+            "{warning}"
         );
     }
     assert_eq!(message(Some("none")), "all pods are healthy");
@@ -491,10 +505,10 @@ fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is
 
 // GET VPN row 60
 #[test]
-fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
-    let pods = |own: &str, found: &[MemberPod]| {
-        let objects = load(&in_group("phones", own));
-        let status = status(&Facts {
+fn reports_pod_selector_and_addresses() {
+    let pods = |member_spec: &str, found: &[MemberPod]| {
+        let objects = load(&group_with_member("phones", member_spec));
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -504,7 +518,7 @@ fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         let pods = status.pods.expect("the pod status is always set");
         (pods.selector, pods.addresses)
@@ -520,9 +534,9 @@ fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
         )
     );
     // A recreated pod has a different address.
-    let mut again = pod(1);
-    again.address = Some([10, 1, 7, 9].into());
-    assert_eq!(pods(labels, &[again]).1, ["10.1.7.9"]);
+    let mut recreated = pod(1);
+    recreated.address = Some([10, 1, 7, 9].into());
+    assert_eq!(pods(labels, &[recreated]).1, ["10.1.7.9"]);
     assert_eq!(
         pods("  podSelector: {}\n", &[]),
         (Some(String::new()), vec![])
@@ -534,10 +548,10 @@ fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
 
 // GET VPN row 100
 #[test]
-fn pods_and_nodes_without_multicast_are_named_as_soon_as_the_group_wants_it() {
-    let said = |transport: &str, own: &str, without: &[&str]| {
+fn lists_pods_without_multicast_when_rekeys_use_it() {
+    let message_for = |transport: &str, member_spec: &str, without: &[&str]| {
         let group = group("voice", 7, &format!("  rekey: {{ {transport} }}\n"));
-        let objects = load(&[group, member("phones", "voice", own)].concat());
+        let objects = load(&[group, member("phones", "voice", member_spec)].concat());
         let pods = [pod(1), pod(2)];
         let report = |without: &[&str]| MemberReport {
             without_multicast: without.iter().map(|name| (*name).to_owned()).collect(),
@@ -548,7 +562,7 @@ fn pods_and_nodes_without_multicast_are_named_as_soon_as_the_group_wants_it() {
             ("uid-1".to_owned(), report(&[])),
             ("uid-2".to_owned(), report(without)),
         ]);
-        let status = status(&Facts {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -558,32 +572,32 @@ fn pods_and_nodes_without_multicast_are_named_as_soon_as_the_group_wants_it() {
             registered: Some(&BTreeMap::new()),
             reports: &reports,
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         let condition = find(&status.conditions, MULTICAST_UNAVAILABLE)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
     let multicast = "transport: Multicast, multicast: { address: 239.192.0.1 }";
-    let message = said(multicast, "", &["eth0"]).expect("a condition");
+    let message = message_for(multicast, "", &["eth0"]).expect("a condition");
     assert!(
         message.contains("`eth0` does not support in `web-2` on node `node-0`"),
         "{message}"
     );
     assert!(!message.contains("web-1"), "{message}");
-    assert_eq!(said(multicast, "", &[]), None);
-    assert_eq!(said("transport: Unicast", "", &["eth0"]), None);
+    assert_eq!(message_for(multicast, "", &[]), None);
+    assert_eq!(message_for("transport: Unicast", "", &["eth0"]), None);
     // Only the interface towards the key servers counts.
     let two = "  interfaces: [eth0, eth1]\n  localInterface: eth1\n";
-    assert_eq!(said(multicast, two, &["eth0"]), None);
-    assert!(said(multicast, two, &["eth1"]).is_some());
+    assert_eq!(message_for(multicast, two, &["eth0"]), None);
+    assert!(message_for(multicast, two, &["eth1"]).is_some());
 }
 
 #[test]
-fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_remedy() {
-    let judge = |network: &str| {
+fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
+    let evaluate = |network: &str| {
         let rules = association("lan", "voice", 1, &[&permit("pods", network)], "");
-        let objects = load(&[in_group("phones", ""), rules].concat());
+        let objects = load(&[group_with_member("phones", ""), rules].concat());
         let validated = validate(&objects.groups[0], &objects.security_associations);
         let policy = build(&validated.expect("served")).expect("built");
         let running: Pod = serde_json::from_value(json!({
@@ -591,8 +605,12 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
             "status": { "podIP": "10.1.1.1", "podIPs": [{ "ip": "10.1.1.1" }, { "ip": "fd00::1" }] },
         }))
         .expect("a pod");
-        let noticed = finding(&policy, &objects.members[0], &[Place::of(&running)]);
-        let facts = Facts {
+        let extra_condition = unencrypted_traffic_condition(
+            &policy,
+            &objects.members[0],
+            &[PodAddresses::from_pod(&running)],
+        );
+        let inputs = MemberStatusInputs {
             member: &objects.members[0],
             now: time_from_millis(0).expect("a time"),
             rejection: None,
@@ -602,11 +620,11 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         };
-        status_with(&facts, noticed.into_iter().collect()).conditions
+        status_with_conditions(&inputs, extra_condition.into_iter().collect()).conditions
     };
-    let conditions = judge("192.168.0.0/16");
+    let conditions = evaluate("192.168.0.0/16");
     let ready = find(&conditions, READY).expect("the condition exists");
     assert_eq!(
         (ready.status.as_str(), ready.reason.as_str()),
@@ -626,31 +644,31 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
     );
     // With one address covered, the GroupMember is ready and the message lists the uncovered
     // address.
-    let conditions = judge("10.0.0.0/8");
+    let conditions = evaluate("10.0.0.0/8");
     let ready = find(&conditions, READY).expect("the condition exists");
-    let in_clear = find(&conditions, TRAFFIC_IN_CLEAR).expect("the condition exists");
+    let unencrypted = find(&conditions, TRAFFIC_IN_CLEAR).expect("the condition exists");
     assert_eq!(ready.status, "True");
-    assert_eq!(in_clear.reason, "AddressWithoutPermitRule");
-    for condition in [ready, in_clear] {
+    assert_eq!(unencrypted.reason, "AddressWithoutPermitRule");
+    for condition in [ready, unencrypted] {
         let message = &condition.message;
         assert!(message.contains("`web-1` (fd00::1)"), "{message}");
     }
 }
 
 #[test]
-fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_are_none_at_all() {
-    let mut objects = load(&in_group("phones", ""));
+fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
+    let mut objects = load(&group_with_member("phones", ""));
     objects.members[0].metadata.namespace = Some("wan".to_owned());
     let at = |seconds: u64| time_from_millis(seconds * 1000).expect("a time");
-    let made = |number: u8, ends: bool| MemberPod {
-        made: Some(at(100)),
-        ends,
+    let new_pod = |number: u8, runs_to_completion: bool| MemberPod {
+        created: Some(at(100)),
+        runs_to_completion,
         ready: false,
         ..pod(number)
     };
     // Each call uses the status from the previous call as its input.
-    let mut judge = |pods: &[MemberPod], seconds: u64| {
-        let status = status(&Facts {
+    let mut evaluate = |pods: &[MemberPod], seconds: u64| {
+        let status = status(&MemberStatusInputs {
             member: &objects.members[0],
             now: at(seconds),
             rejection: None,
@@ -660,7 +678,7 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
-            injection: injected(),
+            injection: injection_allowed(),
         });
         let registered = find(&status.conditions, REGISTERED)
             .expect("the condition exists")
@@ -668,32 +686,42 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
         objects.members[0].status = Some(status);
         (registered.status, registered.reason)
     };
-    let said = |holds: &str, reason: &str| (holds.to_owned(), reason.to_owned());
-    assert_eq!(judge(&[], 99), said("True", "NoPods"));
-    let job = [made(1, true)];
-    assert_eq!(judge(&job, 101), said("True", "PodsStarting"));
-    assert_eq!(judge(&job, 161), said("False", "SomeUnregistered"));
+    let expected =
+        |condition_status: &str, reason: &str| (condition_status.to_owned(), reason.to_owned());
+    assert_eq!(evaluate(&[], 99), expected("True", "NoPods"));
+    let job = [new_pod(1, true)];
+    assert_eq!(evaluate(&job, 101), expected("True", "PodsStarting"));
+    assert_eq!(evaluate(&job, 161), expected("False", "SomeUnregistered"));
     // A Deployment's first pods must register before the condition is true. Only later pods get the
     // grace period.
-    let deployment = [pod(1), made(2, false)];
-    assert_eq!(judge(&deployment, 101), said("False", "SomeUnregistered"));
-    assert_eq!(judge(&deployment[..1], 101), said("True", "AllRegistered"));
-    assert_eq!(judge(&deployment, 110), said("True", "PodsStarting"));
-    assert_eq!(judge(&deployment, 161), said("False", "SomeUnregistered"));
+    let deployment = [pod(1), new_pod(2, false)];
+    assert_eq!(
+        evaluate(&deployment, 101),
+        expected("False", "SomeUnregistered")
+    );
+    assert_eq!(
+        evaluate(&deployment[..1], 101),
+        expected("True", "AllRegistered")
+    );
+    assert_eq!(evaluate(&deployment, 110), expected("True", "PodsStarting"));
+    assert_eq!(
+        evaluate(&deployment, 161),
+        expected("False", "SomeUnregistered")
+    );
 
-    let ending = |policy: &str| -> Pod {
-        let over = json!({ "name": "work", "state": { "terminated": { "exitCode": 0 } },
+    let exited_pod = |policy: &str| -> Pod {
+        let terminated = json!({ "name": "work", "state": { "terminated": { "exitCode": 0 } },
             "image": "", "imageID": "", "ready": false, "restartCount": 0 });
         serde_json::from_value(json!({
             "metadata": { "name": "a" },
             "spec": { "containers": [], "restartPolicy": policy },
-            "status": { "phase": "Running", "containerStatuses": [over] },
+            "status": { "phase": "Running", "containerStatuses": [terminated] },
         }))
         .expect("a pod")
     };
-    assert_eq!(MemberPod::new(&ending("Never")), None);
+    assert_eq!(MemberPod::new(&exited_pod("Never")), None);
     assert!(
-        MemberPod::new(&ending("Always")).is_some(),
+        MemberPod::new(&exited_pod("Always")).is_some(),
         "the container will be restarted"
     );
 }

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::conditions::time_from_millis;
 use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 use operator_core::labels::RETRY_REQUESTED;
-use operator_core::migration::{Controller, conditions, pods};
+use operator_core::migration::{MigrationPlanner, conditions, pods};
 use serde_json::json;
 
 use crate::support::{group, load, member};
@@ -28,7 +28,7 @@ fn address(index: usize) -> IpAddr {
 }
 
 /// Two namespaces, each with a GroupMember, a pod and a node of the same name.
-struct World {
+struct Simulation {
     group: GetVpnGroup,
     members: [GroupMember; 2],
     pods: [Pod; 2],
@@ -39,7 +39,7 @@ struct World {
     seconds: u64,
 }
 
-impl World {
+impl Simulation {
     fn new(migration: &str) -> Self {
         let text = group(
             "all",
@@ -100,7 +100,7 @@ impl World {
                 let status = self.reconcile(index, now);
                 self.members[index].status.get_or_insert_default().migration = Some(status);
             }
-            self.feed(now);
+            self.run_feed(now);
         }
         [WEB, DB].map(|index| self.status(index).step)
     }
@@ -108,17 +108,17 @@ impl World {
     fn reconcile(&self, index: usize, now: Instant) -> MigrationStatus {
         let (group, member) = (&self.group, &self.members[index]);
         let spec = group.spec.migration.as_ref().expect("a migration");
-        let controller = Controller {
+        let planner = MigrationPlanner {
             spec,
             object: &member.metadata,
             goal: pods::goal(group, member),
             now: &self.time(),
         };
         let Some(status) = member.migration() else {
-            return controller.start(true);
+            return planner.start(true);
         };
-        let observed = pods::Observed {
-            controller,
+        let inputs = pods::MemberMigrationInputs {
+            controller: planner,
             status,
             group,
             members: &self.members.each_ref(),
@@ -130,10 +130,10 @@ impl World {
                 .map(|it| it.pods(now))
                 .unwrap_or_default(),
         };
-        controller.advance(status, || observed.evidence())
+        planner.advance(status, || inputs.blockers())
     }
 
-    fn feed(&mut self, now: Instant) {
+    fn run_feed(&mut self, now: Instant) {
         let namespaces = [WEB, DB].map(|index| {
             let [uid, namespace, name, node, key] = [NAMES[index]; 5].map(str::to_owned);
             let (addresses, groups) = (
@@ -196,7 +196,7 @@ impl World {
         }
     }
 
-    fn block(&mut self, is_blocked: bool) {
+    fn set_blocked(&mut self, is_blocked: bool) {
         self.report(WEB).problems =
             Vec::from_iter(is_blocked.then(|| (address(DB), Problem::Unanswered(20))));
     }
@@ -204,107 +204,104 @@ impl World {
 
 #[test]
 fn waves_follow_each_other_and_a_new_leader_continues() {
-    let mut world = World::new("waves: [{ namespaces: [db] }]");
-    assert_eq!(world.run(12), [InboundOnly, InboundOptional]);
-    assert_eq!(world.message(WEB), "InboundOnly: wave 1 is not complete");
-    world.topic = None;
-    assert_eq!(world.run(10), [InboundOptional, Bidirectional]);
-    assert_eq!(world.run(10), [Bidirectional; 2]);
-    assert_eq!(world.message(WEB), "members are at Bidirectional");
+    let mut sim = Simulation::new("waves: [{ namespaces: [db] }]");
+    assert_eq!(sim.run(12), [InboundOnly, InboundOptional]);
+    assert_eq!(sim.message(WEB), "InboundOnly: wave 1 is not complete");
+    sim.topic = None;
+    assert_eq!(sim.run(10), [InboundOptional, Bidirectional]);
+    assert_eq!(sim.run(10), [Bidirectional; 2]);
+    assert_eq!(sim.message(WEB), "members are at Bidirectional");
 }
 
 #[test]
-fn a_blocked_pair_holds_the_step_rolls_it_back_and_cannot_undo_a_complete_migration() {
-    let mut world = World::new("");
-    world.block(true);
-    assert_eq!(world.run(30), [InboundOnly, Bidirectional]);
+fn blocked_pair_stalls_or_rolls_back_only_unfinished_migration() {
+    let mut sim = Simulation::new("");
+    sim.set_blocked(true);
+    assert_eq!(sim.run(30), [InboundOnly, Bidirectional]);
     assert!(
-        world
-            .message(WEB)
+        sim.message(WEB)
             .ends_with("do not pass: `web` with `10.1.0.1`"),
         "{}",
-        world.message(WEB)
+        sim.message(WEB)
     );
     for (is_blocked, step) in [
         (false, InboundOptional),
         (true, InboundOnly),
         (false, InboundOnly),
     ] {
-        world.block(is_blocked);
-        assert_eq!(world.run(8), [step, Bidirectional]);
+        sim.set_blocked(is_blocked);
+        assert_eq!(sim.run(8), [step, Bidirectional]);
     }
-    world.members[WEB].metadata.annotations =
+    sim.members[WEB].metadata.annotations =
         Some([(RETRY_REQUESTED.to_owned(), "now".to_owned())].into());
-    assert_eq!(world.run(30), [Bidirectional; 2]);
-    world.block(true);
-    assert_eq!(world.run(30), [Bidirectional; 2]);
+    assert_eq!(sim.run(30), [Bidirectional; 2]);
+    sim.set_blocked(true);
+    assert_eq!(sim.run(30), [Bidirectional; 2]);
     // A rollback never goes below a step that the user selected explicitly.
     for direction in [MemberDirection::InboundOptional, MemberDirection::Inherit] {
-        world.members[WEB].spec.direction = direction;
-        assert_eq!(world.run(30)[WEB], InboundOptional);
+        sim.members[WEB].spec.direction = direction;
+        assert_eq!(sim.run(30)[WEB], InboundOptional);
     }
 }
 
 #[test]
-fn with_hold_a_pod_that_loses_readiness_stops_the_clock() {
-    let mut world = World::new("onFailure: Hold");
-    world.run(8);
-    let ready = json!({ "type": "Ready", "status": "False", "lastTransitionTime": world.time() });
+fn on_failure_hold_pauses_migration_while_pod_is_unready() {
+    let mut sim = Simulation::new("onFailure: Hold");
+    sim.run(8);
+    let ready = json!({ "type": "Ready", "status": "False", "lastTransitionTime": sim.time() });
     let status = serde_json::from_value(json!({ "podIP": address(WEB), "conditions": [ready] }))
         .expect("a status");
-    let healthy = world.pods[WEB].status.replace(status);
-    assert_eq!(world.run(30), [InboundOptional, Bidirectional]);
+    let healthy = sim.pods[WEB].status.replace(status);
+    assert_eq!(sim.run(30), [InboundOptional, Bidirectional]);
     assert_eq!(
-        world.message(WEB),
+        sim.message(WEB),
         "holding at InboundOptional: pods are no longer ready: `web`"
     );
-    world.pods[WEB].status = healthy;
-    assert_eq!(world.run(9)[WEB], InboundOptional);
-    assert_eq!(world.run(9)[WEB], Bidirectional);
+    sim.pods[WEB].status = healthy;
+    assert_eq!(sim.run(9)[WEB], InboundOptional);
+    assert_eq!(sim.run(9)[WEB], Bidirectional);
 }
 
 #[test]
-fn a_connection_that_was_not_taken_over_holds_both_ends_unless_it_may_be_reset() {
-    let mut world = World::new("");
+fn unadopted_connection_blocks_both_peers_unless_reset_is_allowed() {
+    let mut sim = Simulation::new("");
     let problem = Problem::NotAdopted {
         port: 40_000,
         service: ([10, 96, 0, 7], 5432).into(),
     };
-    world.report(WEB).problems.push((address(DB), problem));
-    assert_eq!(world.run(30), [InboundOnly; 2]);
+    sim.report(WEB).problems.push((address(DB), problem));
+    assert_eq!(sim.run(30), [InboundOnly; 2]);
     assert!(
-        world
-            .message(DB)
+        sim.message(DB)
             .ends_with("`10.1.0.0` port 40000 to 10.96.0.7:5432")
     );
-    world
-        .group
+    sim.group
         .spec
         .migration
         .get_or_insert_default()
         .open_connections = OpenConnections::Reset;
-    assert_eq!(world.run(30), [Bidirectional; 2]);
+    assert_eq!(sim.run(30), [Bidirectional; 2]);
 }
 
 #[test]
-fn pods_send_unencrypted_again_only_when_every_member_accepts_that() {
-    let mut world = World::new("");
-    world.run(30);
-    let report = world.reports[DB].take();
-    world.members[WEB].spec.direction = MemberDirection::InboundOnly;
-    assert_eq!(world.run(30)[WEB], InboundOptional);
+fn returns_to_plaintext_only_after_all_members_acknowledge() {
+    let mut sim = Simulation::new("");
+    sim.run(30);
+    let report = sim.reports[DB].take();
+    sim.members[WEB].spec.direction = MemberDirection::InboundOnly;
+    assert_eq!(sim.run(30)[WEB], InboundOptional);
     assert_eq!(
-        pods::configured_direction(&world.group, &world.members[WEB]),
+        pods::configured_direction(&sim.group, &sim.members[WEB]),
         MemberDirection::Inherit
     );
-    world.reports[DB] = report;
-    assert_eq!(world.run(3), [InboundOnly, Bidirectional]);
+    sim.reports[DB] = report;
+    assert_eq!(sim.run(3), [InboundOnly, Bidirectional]);
 }
 
 #[test]
-fn outsiders_are_denied_once_none_has_connected_and_none_can_have_been_missed() {
-    let mut world = World::new("");
-    world.members[DB].spec.outsiders = Outsiders::Deny;
+fn denies_outsiders_only_after_quiet_period_without_overflow() {
+    let mut sim = Simulation::new("");
+    sim.members[DB].spec.outsiders = Outsiders::Deny;
     let flow = Flow {
         reason: ExposureReason::Outsider,
         direction: FlowDirection::Inbound,
@@ -317,19 +314,17 @@ fn outsiders_are_denied_once_none_has_connected_and_none_can_have_been_missed() 
         (10, Some(9), Bidirectional),
         (10, Some(10), Strict),
     ] {
-        (
-            world.report(DB).flows,
-            world.report(DB).seconds_since_overflow,
-        ) = (vec![(flow, idle)], overflow);
-        assert_eq!(world.run(30)[DB], step);
-        assert_eq!(pods::denies_outsiders(&world.members[DB]), step == Strict);
+        (sim.report(DB).flows, sim.report(DB).seconds_since_overflow) =
+            (vec![(flow, idle)], overflow);
+        assert_eq!(sim.run(30)[DB], step);
+        assert_eq!(pods::denies_outsiders(&sim.members[DB]), step == Strict);
     }
 }
 
 #[test]
 fn an_agent_cannot_report_for_the_pod_of_another_node() {
-    let mut world = World::new("");
-    world.report(WEB).pod = "db".to_owned();
-    world.report(WEB).probe_rounds = 0;
-    assert_eq!(world.run(30), [InboundOnly, Bidirectional]);
+    let mut sim = Simulation::new("");
+    sim.report(WEB).pod = "db".to_owned();
+    sim.report(WEB).probe_rounds = 0;
+    assert_eq!(sim.run(30), [InboundOnly, Bidirectional]);
 }

@@ -1,7 +1,7 @@
 //! Tests the joint validation of GetVpnGroups, SecurityAssociations and GroupMembers.
 
 use crate::support::{association, group, load, member, permit};
-use operator_core::namespace::{self, Judgement};
+use operator_core::namespace::{self, ValidationReport};
 
 const AUTHORIZED: &str = "  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n  authorization: { mode: PreSharedKey, addresses: [10.1.0.0/16] }\n";
 
@@ -13,12 +13,12 @@ fn guest(name: &str, number: i32, host: &str) -> String {
     )
 }
 
-fn everything(name: &str) -> String {
+fn permit_all(name: &str) -> String {
     association(name, name, 1, &[&permit("all", "10.1.0.0/16")], "")
 }
 
-fn words(judgement: &Judgement<'_>) -> Vec<String> {
-    judgement
+fn rejection_messages(report: &ValidationReport<'_>) -> Vec<String> {
+    report
         .rejections()
         .map(|rejection| format!("{} {rejection}", rejection.reason.as_str()))
         .collect()
@@ -26,7 +26,7 @@ fn words(judgement: &Judgement<'_>) -> Vec<String> {
 
 fn rejected(text: &[String]) -> Vec<String> {
     let manifests = load(&text.concat());
-    words(&namespace::validate(
+    rejection_messages(&namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
@@ -38,34 +38,34 @@ fn members_and_hosts_are_found_by_name() {
     let text = [
         group("voice", 1, AUTHORIZED),
         guest("data", 2, "voice"),
-        everything("voice"),
-        everything("data"),
+        permit_all("voice"),
+        permit_all("data"),
         member("phones", "voice", ""),
         member("desks", "data", ""),
     ];
     let manifests = load(&text.concat());
-    let judgement = namespace::validate(
+    let report = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    assert_eq!(words(&judgement), Vec::<String>::new());
-    let data = &judgement.groups[1];
+    assert_eq!(rejection_messages(&report), Vec::<String>::new());
+    let data = &report.groups[1];
     assert_eq!(
         data.host.and_then(|host| host.metadata.name.as_deref()),
         Some("voice")
     );
     assert_eq!(data.members[0].metadata.name.as_deref(), Some("desks"));
-    assert!(judgement.group("data").is_some() && judgement.group("video").is_none());
+    assert!(report.group("data").is_some() && report.group("video").is_none());
 }
 
 #[test]
-fn references_to_nothing_are_told() {
+fn rejects_references_to_missing_groups() {
     let found = rejected(&[
         group("voice", 1, ""),
-        everything("voice"),
+        permit_all("voice"),
         guest("data", 2, "video"),
-        everything("lost"),
+        permit_all("lost"),
         member("lost", "video", ""),
     ]);
     assert_eq!(
@@ -82,25 +82,25 @@ fn references_to_nothing_are_told() {
 fn references_do_not_cross_namespaces() {
     let text = [
         group("voice", 1, ""),
-        everything("voice"),
+        permit_all("voice"),
         member("phones", "voice", ""),
     ];
     let mut manifests = load(&text.concat());
     manifests.members[0].metadata.namespace = Some("elsewhere".to_owned());
-    let judgement = namespace::validate(
+    let report = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    assert_eq!(words(&judgement).len(), 1);
+    assert_eq!(rejection_messages(&report).len(), 1);
     manifests.members[0].metadata.namespace = Some("default".to_owned());
-    let judgement = namespace::validate(
+    let report = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
     assert_eq!(
-        words(&judgement),
+        rejection_messages(&report),
         Vec::<String>::new(),
         "an omitted namespace means `default`"
     );
@@ -108,12 +108,12 @@ fn references_do_not_cross_namespaces() {
 
 // GET VPN row 43
 #[test]
-fn shared_key_servers_must_be_told_who_may_join_each_group() {
+fn shared_key_servers_require_authorization() {
     let found = rejected(&[
         group("voice", 1, ""),
-        everything("voice"),
+        permit_all("voice"),
         guest("data", 2, "voice"),
-        everything("data"),
+        permit_all("data"),
     ]);
     assert_eq!(
         found,
@@ -124,14 +124,14 @@ fn shared_key_servers_must_be_told_who_may_join_each_group() {
 }
 
 #[test]
-fn key_servers_are_not_borrowed_from_a_borrower() {
+fn rejects_chained_key_servers_from() {
     let found = rejected(&[
         group("voice", 1, AUTHORIZED),
-        everything("voice"),
+        permit_all("voice"),
         guest("data", 2, "voice"),
-        everything("data"),
+        permit_all("data"),
         guest("video", 3, "data"),
-        everything("video"),
+        permit_all("video"),
     ]);
     assert_eq!(
         found,
@@ -142,14 +142,14 @@ fn key_servers_are_not_borrowed_from_a_borrower() {
 }
 
 #[test]
-fn one_set_of_key_servers_has_each_number_once() {
+fn group_ids_are_unique_per_key_server_set() {
     let found = rejected(&[
         group("voice", 1, AUTHORIZED),
-        everything("voice"),
+        permit_all("voice"),
         guest("data", 1, "voice"),
-        everything("data"),
+        permit_all("data"),
         group("apart", 1, ""),
-        everything("apart"),
+        permit_all("apart"),
     ]);
     assert_eq!(
         found,
@@ -161,10 +161,10 @@ fn one_set_of_key_servers_has_each_number_once() {
 
 // GET VPN row 154
 #[test]
-fn a_member_tries_only_key_servers_there_are() {
+fn rejects_out_of_range_key_server_order() {
     let found = rejected(&[
         group("voice", 1, ""),
-        everything("voice"),
+        permit_all("voice"),
         member("good", "voice", "  keyServerOrder: [2, 0]\n"),
         member("bad", "voice", "  keyServerOrder: [3]\n"),
     ]);
@@ -178,11 +178,11 @@ fn a_member_tries_only_key_servers_there_are() {
 
 // GET VPN row 13
 #[test]
-fn a_member_that_would_choose_key_servers_is_refused_and_they_are_named() {
+fn rejects_selector_that_matches_key_servers() {
     let selecting = |labels: &str| {
         rejected(&[
             group("voice", 1, ""),
-            everything("voice"),
+            permit_all("voice"),
             member(
                 "all",
                 "voice",
@@ -203,14 +203,14 @@ fn a_member_that_would_choose_key_servers_is_refused_and_they_are_named() {
 
 // GET VPN row 49
 #[test]
-fn pods_that_are_members_cannot_be_made_key_servers() {
+fn rejects_key_server_metadata_that_implies_membership() {
     let key_servers = |metadata: &str| {
         rejected(&[
             group("voice", 1, "").replace(
                 "keyServers: {}",
                 &format!("keyServers: {{ podMetadata: {{ {metadata} }} }}"),
             ),
-            everything("voice"),
+            permit_all("voice"),
             member(
                 "phones",
                 "voice",
@@ -232,20 +232,20 @@ fn pods_that_are_members_cannot_be_made_key_servers() {
 }
 
 #[test]
-fn external_key_servers_take_no_associations_and_bound_what_members_ask_for() {
+fn external_key_servers_reject_associations_and_unsupported_member_settings() {
     let external = "  externalKeyServers: { protocol: GDOI, addresses: [192.0.2.1, 192.0.2.2] }\n  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n";
-    let refused = rejected(&[
+    let rejections = rejected(&[
         group("wan", 1, external),
-        everything("wan"),
+        permit_all("wan"),
         member("fine", "wan", "  keyServerOrder: [1]\n"),
         member("third", "wan", "  keyServerOrder: [2]\n"),
         member("translated", "wan", "  natTraversal: Required\n"),
     ]);
-    let named = refused.iter().filter_map(|it| it.split('`').nth(1));
+    let named = rejections.iter().filter_map(|it| it.split('`').nth(1));
     assert_eq!(
         Vec::from_iter(named),
         ["wan", "third", "translated"],
-        "{refused:?}"
+        "{rejections:?}"
     );
-    assert!(refused[0].starts_with("InvalidReference SecurityAssociation"));
+    assert!(rejections[0].starts_with("InvalidReference SecurityAssociation"));
 }

@@ -7,19 +7,21 @@ use crds::member_config::network_policies::{Allowed, NetworkPolicies};
 use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use operator_core::network_policies::{Labels, PolicyPod, allowed, depends_on, for_the_network};
+use operator_core::network_policies::{
+    Labels, PolicyPod, allowed_traffic, companion_policy, depends_on_namespace,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 #[derive(Deserialize)]
 struct Matrix {
-    pods: BTreeMap<String, PodFacts>,
+    pods: BTreeMap<String, TestPod>,
     connections: BTreeMap<char, String>,
     cases: Vec<Case>,
 }
 
 #[derive(Deserialize)]
-struct PodFacts {
+struct TestPod {
     labels: Labels,
     ports: BTreeMap<String, u16>,
 }
@@ -31,13 +33,13 @@ struct Case {
     specs: Vec<Value>,
 }
 
-fn pod(name: &str, facts: &PodFacts) -> Pod {
-    let ports = facts.ports.iter();
+fn pod(name: &str, test_pod: &TestPod) -> Pod {
+    let ports = test_pod.ports.iter();
     let ports: Vec<Value> = ports
         .map(|(name, port)| json!({ "name": name, "containerPort": port }))
         .collect();
     let pod = json!({
-        "metadata": { "name": name, "namespace": "shop", "labels": facts.labels },
+        "metadata": { "name": name, "namespace": "shop", "labels": test_pod.labels },
         "spec": { "containers": [{ "name": "main", "ports": ports }] },
     });
     serde_json::from_value(pod).expect("a pod")
@@ -49,27 +51,27 @@ fn policy(name: &str, spec: &Value) -> NetworkPolicy {
 }
 
 /// Returns whether one direction's `rules` allow a connection with `peer`.
-fn passes(
-    side: Option<&Vec<Allowed>>,
-    other: IpAddr,
+fn allows_connection(
+    rules: Option<&Vec<Allowed>>,
+    peer: IpAddr,
     protocol: ServiceProtocol,
     port: u16,
 ) -> bool {
-    let fits = |allowed: &Allowed| {
-        let within = |networks: &[ipnet::IpNet]| networks.iter().any(|it| it.contains(&other));
-        let ends = allowed.networks.is_empty() || within(&allowed.networks);
+    let matches = |allowed: &Allowed| {
+        let within = |networks: &[ipnet::IpNet]| networks.iter().any(|it| it.contains(&peer));
+        let peer_matches = allowed.networks.is_empty() || within(&allowed.networks);
         let ports = allowed.ports.is_empty()
             || allowed.ports.iter().any(|ports| {
-                let at = ports.ports.as_ref();
-                ports.protocol == protocol && at.is_none_or(|ports| ports.0.contains(&port))
+                let range = ports.ports.as_ref();
+                ports.protocol == protocol && range.is_none_or(|ports| ports.0.contains(&port))
             });
-        ends && !within(&allowed.except) && ports
+        peer_matches && !within(&allowed.except) && ports
     };
-    side.is_none_or(|side| side.iter().any(fits))
+    rules.is_none_or(|rules| rules.iter().any(matches))
 }
 
 #[test]
-fn members_decide_as_the_policies_say() {
+fn resolved_policies_match_expected_connectivity() {
     let text = include_str!("../network-policies.yaml");
     let matrix: Matrix = serde_saphyr::from_str(text).expect("the cases");
     assert!(matrix.cases.len() > 30);
@@ -77,10 +79,10 @@ fn members_decide_as_the_policies_say() {
         .pods
         .iter()
         .zip(1..)
-        .map(|((name, facts), number)| {
+        .map(|((name, test_pod), number)| {
             (
                 name.clone(),
-                pod(name, facts),
+                pod(name, test_pod),
                 [IpAddr::from([10, 0, 0, number])],
             )
         })
@@ -102,27 +104,27 @@ fn members_decide_as_the_policies_say() {
             // omitting them must not change the result.
             if !policies
                 .iter()
-                .any(|it| depends_on(member.pod, it, "shop", namespace))
+                .any(|it| depends_on_namespace(member.pod, it, "shop", namespace))
             {
                 assert_eq!(
-                    allowed(*member, &policies, &[]),
-                    allowed(*member, &policies, &members),
+                    allowed_traffic(*member, &policies, &[]),
+                    allowed_traffic(*member, &policies, &members),
                     "{}",
                     case.name
                 );
             }
         }
-        let of: BTreeMap<&str, (IpAddr, NetworkPolicies)> = pods
+        let by_pod: BTreeMap<&str, (IpAddr, NetworkPolicies)> = pods
             .iter()
             .zip(&members)
             .map(|((name, _, [address]), member)| {
                 (
                     name.as_str(),
-                    (*address, allowed(*member, &policies, &members)),
+                    (*address, allowed_traffic(*member, &policies, &members)),
                 )
             })
             .collect();
-        let end = |name: &str| match of.get(name) {
+        let endpoint = |name: &str| match by_pod.get(name) {
             Some((address, policies)) => (*address, policies.clone()),
             None => (
                 name.parse().expect("an address"),
@@ -139,9 +141,9 @@ fn members_decide_as_the_policies_say() {
                 _ => ServiceProtocol::Udp,
             };
             let port = port.parse().expect("a port");
-            let ((from, sender), (to, receiver)) = (end(from), end(to));
-            passes(sender.egress.as_ref(), to, protocol, port)
-                && passes(receiver.ingress.as_ref(), from, protocol, port)
+            let ((from, sender), (to, receiver)) = (endpoint(from), endpoint(to));
+            allows_connection(sender.egress.as_ref(), to, protocol, port)
+                && allows_connection(receiver.ingress.as_ref(), from, protocol, port)
         });
         let passing: String = passing.map(|(letter, _)| *letter).collect();
         assert_eq!(passing, case.passes, "{}", case.name);
@@ -149,21 +151,21 @@ fn members_decide_as_the_policies_say() {
 }
 
 #[test]
-fn the_network_gets_a_policy_that_closes_nothing_and_lets_encrypted_packets_through() {
+fn companion_policy_allows_esp_without_isolating_more_pods() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let beside = for_the_network(&policy("db", &spec)).expect("a companion policy");
-    let beside = serde_json::to_value(beside).expect("JSON");
-    assert_eq!(beside["metadata"]["name"], "getvpn-db");
-    let spec = &beside["spec"];
+    let companion = companion_policy(&policy("db", &spec)).expect("a companion policy");
+    let companion = serde_json::to_value(companion).expect("JSON");
+    assert_eq!(companion["metadata"]["name"], "getvpn-db");
+    let spec = &companion["spec"];
     let pods = json!({ "matchLabels": { "app": "db", "getvpn.dev/role": "member" } });
     assert_eq!(spec["podSelector"], pods);
     assert_eq!(spec["policyTypes"], json!(["Ingress", "Egress"]));
     let esp = json!([{ "protocol": "UDP", "port": 4500 }]);
     assert_eq!(spec["ingress"], json!([{ "ports": esp }]));
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
-    let beside = serde_json::from_value(beside).expect("a policy");
+    let companion = serde_json::from_value(companion).expect("a policy");
     assert_eq!(
-        for_the_network(&beside),
+        companion_policy(&companion),
         None,
         "a companion policy gets no companion"
     );
@@ -187,8 +189,8 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
-        let ingress = allowed(members[0], [&policy("p", &spec)], &members).ingress;
-        addresses.map(|[from]| passes(ingress.as_ref(), from, ServiceProtocol::Tcp, 80))
+        let ingress = allowed_traffic(members[0], [&policy("p", &spec)], &members).ingress;
+        addresses.map(|[from]| allows_connection(ingress.as_ref(), from, ServiceProtocol::Tcp, 80))
     };
     let web = json!({ "matchLabels": { "app": "web" } });
     assert_eq!(admitted(json!({ "podSelector": web })), [true, false]);

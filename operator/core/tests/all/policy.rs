@@ -8,7 +8,7 @@ use crds::policy::{
 };
 use operator_core::group::validate;
 use operator_core::names::member_subject;
-use operator_core::policy::{REKEY_EXEMPTION, build, in_cluster, revision, summary};
+use operator_core::policy::{REKEY_EXEMPTION, build, build_for_cluster, revision, summary};
 
 fn policy(text: &[String]) -> GroupPolicy {
     let manifests = load(&text.concat());
@@ -39,7 +39,7 @@ fn rules(policy: &GroupPolicy) -> Vec<(&str, String)> {
 }
 
 #[test]
-fn a_rule_whose_ends_differ_brings_the_rule_for_the_way_back() {
+fn asymmetric_rule_gets_mirror_rule() {
     let built = policy(&[
         group("voice", 1, ""),
         association(
@@ -81,19 +81,19 @@ fn a_rule_whose_ends_differ_brings_the_rule_for_the_way_back() {
         rules(&built),
         expected.map(|(name, text)| (name, text.to_owned()))
     );
-    let figures = summary(&built);
+    let counts = summary(&built);
     assert_eq!(
         (
-            figures.permit_rules,
-            figures.security_associations,
-            figures.implicit_rules
+            counts.permit_rules,
+            counts.security_associations,
+            counts.implicit_rules
         ),
         (7, 14, 0)
     );
 }
 
 #[test]
-fn protocols_are_carried_by_number() {
+fn converts_protocols_to_numbers() {
     for (protocol, number) in [
         ("protocol: ICMP", Some(1)),
         ("protocol: TCP", Some(6)),
@@ -126,7 +126,7 @@ fn protocols_are_carried_by_number() {
 
 // GET VPN row 99
 #[test]
-fn the_address_of_multicast_rekeys_stays_in_clear_in_front_of_everything() {
+fn first_rule_exempts_multicast_rekey_address() {
     for (address, source) in [("239.192.0.1", "0.0.0.0/0"), ("ff3e::1", "::/0")] {
         let rekey = format!(
             "  rekey: {{ transport: Multicast, multicast: {{ address: \"{address}\", hopLimit: 7, interfaceName: wan0 }} }}\n"
@@ -165,7 +165,7 @@ fn the_address_of_multicast_rekeys_stays_in_clear_in_front_of_everything() {
 
 // GET VPN row 131
 #[test]
-fn every_setting_of_the_group_arrives() {
+fn policy_includes_every_group_setting() {
     let built = policy(&[
         group(
             "voice",
@@ -283,7 +283,7 @@ fn certificates_are_authorized_by_their_subjects() {
 }
 
 #[test]
-fn no_group_lets_in_who_proved_itself_for_another_on_the_same_key_servers() {
+fn shared_key_servers_reject_credentials_of_other_groups() {
     let by_certificate = "  identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: [\"CN=web-*,O=getvpn\"] }\n";
     let by_key = "  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n  authorization: { mode: PreSharedKey, addresses: [10.1.0.0/16] }\n";
     let admits = |more: &str, kind, value: &str| {
@@ -296,7 +296,7 @@ fn no_group_lets_in_who_proved_itself_for_another_on_the_same_key_servers() {
         manifests.security_associations[0].metadata.namespace = Some("wan".to_owned());
         let validated =
             validate(&manifests.groups[0], &manifests.security_associations).expect("served");
-        let policy = in_cluster(&validated).expect("built");
+        let policy = build_for_cluster(&validated).expect("built");
         let mut patterns = policy.authorization.identities.iter();
         patterns.any(|pattern| pattern.matches(kind, value))
     };
@@ -339,7 +339,7 @@ fn the_revision_changes_with_the_policy_and_with_nothing_else() {
 }
 
 #[test]
-fn a_group_of_routers_only_has_no_proposals_and_may_use_cbc() {
+fn gdoi_only_group_has_no_proposals_and_may_use_cbc() {
     let spec = "  authentication: { certificate: { issuer: Secret, secretRef: { name: rsa } } }
   registration: { gdoi: { mode: Only } }
   traffic: { prestagedKeys: 0 }
@@ -362,8 +362,8 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
   rekey: { transport: Multicast, multicast: { address: 239.1.1.1 } }
 ";
     let association = |more| association("a", "wan", 1, &[&permit("all", "10.0.0.0/8")], more);
-    let spoken = "  transform: { encapsulation: ESP }\n  antiReplay: { mode: Counter }\n";
-    let built = policy(&[group("wan", 1, spec), association(spoken)]);
+    let gdoi_compatible = "  transform: { encapsulation: ESP }\n  antiReplay: { mode: Counter }\n";
+    let built = policy(&[group("wan", 1, spec), association(gdoi_compatible)]);
     let gdoi = built.registration.gdoi.expect("allowed");
     assert_eq!(gdoi.signature_hash, GdoiSignatureHash::Sha1);
     assert!(!gdoi.acknowledgements);
@@ -372,8 +372,8 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
 
     let manifests = load(&[group("wan", 1, spec), association("")].concat());
     let validated = validate(&manifests.groups[0], &manifests.security_associations);
-    let refused =
+    let error =
         build(&validated.expect("served")).expect_err("GDOI cannot express UDP encapsulation");
-    let refused = refused.to_string();
-    assert!(refused.contains("encapsulation is Udp"), "{refused}");
+    let error = error.to_string();
+    assert!(error.contains("encapsulation is Udp"), "{error}");
 }

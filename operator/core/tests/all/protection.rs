@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::protection::{Plan, check_storage, disallow};
+use operator_core::protection::{ProtectionPlan, check_storage, disallow_patch};
 use serde_json::{Value, from_value, json};
 
 fn names(names: &[&str]) -> BTreeSet<String> {
@@ -11,8 +11,8 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 }
 
 /// Returns a plan whose group was created for `shop` and then edited.
-fn plan(edit: impl FnOnce(&mut Value)) -> Plan {
-    let mut plan = Plan {
+fn plan(edit: impl FnOnce(&mut Value)) -> ProtectionPlan {
+    let mut plan = ProtectionPlan {
         group: "vpn/cluster".parse().expect("a name"),
         existing: None,
         placement: MemberPlacement::Sidecar,
@@ -24,7 +24,7 @@ fn plan(edit: impl FnOnce(&mut Value)) -> Plan {
     plan
 }
 
-fn problems(plan: &Plan, name: &str, level: &str, members: &[GroupMember]) -> String {
+fn problems(plan: &ProtectionPlan, name: &str, level: &str, members: &[GroupMember]) -> String {
     let namespace =
         json!({ "name": name, "labels": { "pod-security.kubernetes.io/enforce": level } });
     plan.check(&from_value(namespace).expect("metadata"), members)
@@ -33,13 +33,16 @@ fn problems(plan: &Plan, name: &str, level: &str, members: &[GroupMember]) -> St
 
 #[test]
 fn each_missing_prerequisite_is_named() {
-    let ours = plan(|_| ());
-    let mut member: GroupMember = from_value(ours.member("data")).expect("a GroupMember");
-    assert_eq!(problems(&ours, "data", "privileged", &[member.clone()]), "");
+    let managed = plan(|_| ());
+    let mut member: GroupMember = from_value(managed.member("data")).expect("a GroupMember");
+    assert_eq!(
+        problems(&managed, "data", "privileged", &[member.clone()]),
+        ""
+    );
     member.metadata.name = Some("web".to_owned());
-    assert!(problems(&ours, "data", "privileged", &[member]).contains("GroupMember `web`"));
-    assert!(problems(&ours, "data", "baseline", &[]).contains("Pod Security `baseline`"));
-    assert!(problems(&ours, "vpn", "privileged", &[]).contains("system namespace"));
+    assert!(problems(&managed, "data", "privileged", &[member]).contains("GroupMember `web`"));
+    assert!(problems(&managed, "data", "baseline", &[]).contains("Pod Security `baseline`"));
+    assert!(problems(&managed, "vpn", "privileged", &[]).contains("system namespace"));
     let class = |is_default| {
         let annotations = json!({ "storageclass.kubernetes.io/is-default-class": is_default });
         [from_value(json!({ "metadata": { "annotations": annotations } })).expect("a class")]
@@ -55,8 +58,11 @@ fn a_group_that_its_owner_manages_is_not_changed() {
         plan(|group| group["spec"]["allowedNamespaces"] = json!({ "from": "Same" })),
     ] {
         assert!(problems(&plan, "data", "privileged", &[]).contains("does not allow"));
-        assert_eq!(plan.allow(&names(&["data"])), None);
-        assert_eq!(disallow(&plan.existing.expect("a group"), "shop"), None);
+        assert_eq!(plan.allow_patch(&names(&["data"])), None);
+        assert_eq!(
+            disallow_patch(&plan.existing.expect("a group"), "shop"),
+            None
+        );
     }
 }
 
@@ -68,12 +74,12 @@ fn a_patch_keeps_other_namespaces_and_applies_only_to_the_version_that_was_read(
             json!({ "metadata": { "resourceVersion": "7" }, "spec": { "allowedNamespaces": allowed } }),
         )
     };
-    assert_eq!(plan.allow(&names(&["shop"])), None);
+    assert_eq!(plan.allow_patch(&names(&["shop"])), None);
     assert_eq!(
-        plan.allow(&names(&["data"])),
+        plan.allow_patch(&names(&["data"])),
         patch(json!({ "names": ["data", "shop"] }))
     );
     let group = plan.existing.expect("a group");
-    assert_eq!(disallow(&group, "data"), None);
-    assert_eq!(disallow(&group, "shop"), patch(Value::Null));
+    assert_eq!(disallow_patch(&group, "data"), None);
+    assert_eq!(disallow_patch(&group, "shop"), patch(Value::Null));
 }

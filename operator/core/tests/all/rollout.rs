@@ -3,27 +3,27 @@
 use std::collections::BTreeMap;
 
 use crds::admin::status::ServerStatus;
-use operator_core::key_server::observed::{Observed, SetView};
-use operator_core::key_server::rollout::{Goal, Plan, Step, Waiting, plan};
+use operator_core::key_server::observed::{ObservedKeyServers, StatefulSetView};
+use operator_core::key_server::rollout::{RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan};
 use serde_json::{Value, json};
 
 /// Returns a rollout goal of one key server.
-fn goal() -> Goal {
-    Goal {
+fn goal() -> RolloutGoal {
+    RolloutGoal {
         replicas: 1,
         template_hash: "now".to_owned(),
-        formed: true,
-        kept: 0,
+        bootstrapped: true,
+        retained_replicas: 0,
         leaderless: false,
     }
 }
 
-fn set(replicas: usize) -> Option<SetView> {
-    Some(SetView {
+fn stateful_set(replicas: usize) -> Option<StatefulSetView> {
+    Some(StatefulSetView {
         replicas,
         template_hash: Some("now".to_owned()),
-        settled: true,
-        ..SetView::default()
+        generation_observed: true,
+        ..StatefulSetView::default()
     })
 }
 
@@ -44,43 +44,46 @@ fn second_of_two(reaches_the_first: bool) -> ServerStatus {
 }
 
 #[test]
-fn of_two_key_servers_the_one_that_votes_hands_its_vote_on_before_it_leaves() {
+fn sole_voter_transfers_leadership_before_removal() {
     for (reachable, step) in [
-        (true, Step::HandOver(1)),
-        (false, Step::Wait(Waiting::Successor(1))),
+        (true, RolloutStep::TransferLeadership(1)),
+        (false, RolloutStep::Wait(WaitReason::Successor(1))),
     ] {
-        let observed = Observed {
-            set: set(2),
+        let observed = ObservedKeyServers {
+            set: stateful_set(2),
             servers: BTreeMap::from([(1, second_of_two(reachable))]),
-            ..Observed::default()
+            ..ObservedKeyServers::default()
         };
-        let expected = Plan { replicas: 2, step };
+        let expected = RolloutPlan { replicas: 2, step };
         assert_eq!(plan("voice", &goal(), &observed), expected);
     }
 }
 
 #[test]
-fn key_servers_that_left_volumes_all_begin_before_there_are_fewer() {
-    let replicas = |goal: &Goal, set: Option<SetView>| {
-        let observed = Observed {
+fn starts_all_key_servers_with_retained_volumes_before_scaling_down() {
+    let replicas = |goal: &RolloutGoal, set: Option<StatefulSetView>| {
+        let observed = ObservedKeyServers {
             set,
-            ..Observed::default()
+            ..ObservedKeyServers::default()
         };
         plan("voice", goal, &observed).replicas
     };
     // The group was recreated, so only the retained volumes show that it had three key servers.
-    let again = Goal {
-        formed: false,
-        kept: 3,
+    let recreated = RolloutGoal {
+        bootstrapped: false,
+        retained_replicas: 3,
         ..goal()
     };
-    assert_eq!(replicas(&again, None), 3);
+    assert_eq!(replicas(&recreated, None), 3);
     assert_eq!(
-        replicas(&again, set(3)),
+        replicas(&recreated, stateful_set(3)),
         3,
         "scale-down waits for a primary"
     );
-    let new = Goal { kept: 0, ..again };
+    let new = RolloutGoal {
+        retained_replicas: 0,
+        ..recreated
+    };
     assert_eq!(replicas(&new, None), 1);
-    assert_eq!(replicas(&new, set(3)), 1);
+    assert_eq!(replicas(&new, stateful_set(3)), 1);
 }

@@ -11,10 +11,11 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 use operator_core::labels;
-use operator_core::member::Surroundings;
-use operator_core::selection::Selectors;
+use operator_core::member::MemberEnvironment;
+use operator_core::selection::SelectorIndex;
 use operator_core::services::{
-    MemberPod, Place, candidates, feed_services, for_place, left_to_node, ruled_networks,
+    MemberPod, PodLocation, candidates, feed_services, for_location, node_translated_addresses,
+    rule_networks,
 };
 use serde_json::{Value, json};
 
@@ -51,8 +52,8 @@ fn slice(service: &str, endpoints: Value) -> EndpointSlice {
     .expect("an EndpointSlice")
 }
 
-fn place() -> Place {
-    Place {
+fn location() -> PodLocation {
+    PodLocation {
         node: "node-1".to_owned(),
         zone: Some("a".to_owned()),
         node_addresses: vec![address("192.0.2.1")],
@@ -60,50 +61,53 @@ fn place() -> Place {
 }
 
 /// Returns the translated Services, given one member pod at 10.244.0.3 with the label `app: web`.
-fn judge(services: &[Service], slices: &[EndpointSlice], more: &str) -> Services {
+fn translate(services: &[Service], slices: &[EndpointSlice], extra_spec: &str) -> Services {
     let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
     let pods = [MemberPod {
         labels: &labels,
         addresses: vec![address("10.244.0.3")],
     }];
-    let objects = load(&member("webs", "voice", more));
+    let objects = load(&member("webs", "voice", extra_spec));
     let members: Vec<&GroupMember> = objects.members.iter().collect();
     let services: Vec<&Service> = services.iter().collect();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
     let found = candidates(&services, &slices, &pods, &members, &[]);
     // A Service that targets members is translated even if the node would otherwise translate its
     // address.
-    for_place(&found, &place(), &[address("10.96.0.7")])
+    for_location(&found, &location(), &[address("10.96.0.7")])
 }
 
 /// Returns the names of the Services that are translated because of `rules` alone, with no member
 /// pods.
-fn concerned(
+fn translated_by_rules(
     services: &[Service],
     slices: &[EndpointSlice],
     rules: &[&str],
-    more: &str,
+    extra_spec: &str,
 ) -> Vec<String> {
     let rules = association("rules", "voice", 1, rules, "");
-    let objects = load(&(rules + &member("machine", "voice", more)));
+    let objects = load(&(rules + &member("machine", "voice", extra_spec)));
     let services: Vec<&Service> = services.iter().collect();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
     let members: Vec<&GroupMember> = objects.members.iter().collect();
-    let surroundings = Surroundings {
+    let environment = MemberEnvironment {
         dns_servers: vec![address("10.96.0.10")],
         api_servers: vec![(address("10.96.0.1"), 443)],
-        ..Surroundings::default()
+        ..MemberEnvironment::default()
     };
-    let networks = ruled_networks(&objects.security_associations);
-    let left = left_to_node(&members, &objects.security_associations, &surroundings);
+    let networks = rule_networks(&objects.security_associations);
+    let node_translated =
+        node_translated_addresses(&members, &objects.security_associations, &environment);
     let found = candidates(&services, &slices, &[], &[], &networks);
-    let translated = for_place(&found, &place(), &left).services.into_iter();
+    let translated = for_location(&found, &location(), &node_translated)
+        .services
+        .into_iter();
     translated.map(|service| service.name).collect()
 }
 
 /// Returns a Service with `cluster_ip` and no pod selector.
-fn without_selector(name: &str, at: &str) -> Service {
-    service(name, json!({ "clusterIPs": [at], "selector": {} }))
+fn without_selector(name: &str, cluster_ip: &str) -> Service {
+    service(name, json!({ "clusterIPs": [cluster_ip], "selector": {} }))
 }
 
 fn names(services: &Services) -> Vec<&str> {
@@ -114,29 +118,35 @@ fn names(services: &Services) -> Vec<&str> {
         .collect()
 }
 
-fn ends(services: &Services) -> Vec<(String, u16, EndpointState)> {
+fn first_port_endpoints(services: &Services) -> Vec<(String, u16, EndpointState)> {
     services.services[0].ports[0]
         .endpoints
         .iter()
-        .map(|end| (end.address.to_string(), end.port, end.state))
+        .map(|endpoint| (endpoint.address.to_string(), endpoint.port, endpoint.state))
         .collect()
 }
 
 #[test]
-fn a_service_counts_by_an_endpoint_by_a_pod_or_by_what_its_selector_can_only_fit() {
+fn translates_service_whose_endpoint_or_selector_targets_members() {
     let selector = json!({ "selector": { "tier": "front" } });
     let by_endpoint = service("a", selector.clone());
     let by_pod = service("b", json!({ "selector": { "app": "web" } }));
-    let by_choice = service("c", json!({ "selector": { "tier": "back", "team": "x" } }));
-    let stranger = service("d", selector);
+    let by_member_selector = service("c", json!({ "selector": { "tier": "back", "team": "x" } }));
+    let unrelated = service("d", selector);
     let without_selector = service("e", json!({ "selector": {} }));
     let slices = [
         slice("a", json!([{ "addresses": ["10.244.0.9", "10.244.0.3"] }])),
         slice("d", json!([{ "addresses": ["10.244.0.9"] }])),
         slice("e", json!([{ "addresses": ["10.244.0.9"] }])),
     ];
-    let found = judge(
-        &[stranger, by_choice, without_selector, by_pod, by_endpoint],
+    let found = translate(
+        &[
+            unrelated,
+            by_member_selector,
+            without_selector,
+            by_pod,
+            by_endpoint,
+        ],
         &slices,
         "  podSelector: { matchLabels: { tier: back } }\n",
     );
@@ -149,7 +159,7 @@ fn a_service_counts_by_an_endpoint_by_a_pod_or_by_what_its_selector_can_only_fit
 }
 
 #[test]
-fn a_service_counts_also_by_its_address_or_an_endpoint_in_a_network_of_a_rule() {
+fn translates_service_whose_address_or_endpoint_a_rule_covers() {
     let services = [
         without_selector("machine", "10.96.0.2"),
         without_selector("denied", "10.96.0.3"),
@@ -169,7 +179,7 @@ fn a_service_counts_also_by_its_address_or_an_endpoint_in_a_network_of_a_rule() 
         "name: services, action: Permit, source: 10.244.0.0/16, destination: 10.97.0.0/16",
     ];
     assert_eq!(
-        concerned(&services, &slices, &rules, ""),
+        translated_by_rules(&services, &slices, &rules, ""),
         [
             "shop/denied",
             "shop/machine",
@@ -180,9 +190,9 @@ fn a_service_counts_also_by_its_address_or_an_endpoint_in_a_network_of_a_rule() 
 }
 
 #[test]
-fn the_node_keeps_what_is_named_alone_and_what_pods_and_members_need_before_keys() {
+fn node_translates_exempt_hosts_dns_api_server_and_key_servers() {
     let mut key_servers = without_selector("key-servers", "10.96.0.6");
-    key_servers.metadata.labels = Some(labels::of_group("voice"));
+    key_servers.metadata.labels = Some(labels::for_group("voice"));
     let services = [
         without_selector("names", "10.96.0.10"),
         without_selector("api", "10.96.0.1"),
@@ -199,7 +209,10 @@ fn the_node_keeps_what_is_named_alone_and_what_pods_and_members_need_before_keys
     let lists = "  bypass: [{ name: one, destination: 10.96.0.2/32 }, { name: many, destination: 10.96.0.0/16 }]
   failClosed: { allowClear: [{ name: one, destination: 10.96.0.3/32 }] }
 ";
-    assert_eq!(concerned(&services, &[], &rules, lists), ["shop/other"]);
+    assert_eq!(
+        translated_by_rules(&services, &[], &rules, lists),
+        ["shop/other"]
+    );
 }
 
 #[test]
@@ -208,12 +221,15 @@ fn headless_and_external_names_are_not_translated() {
         json!({ "clusterIPs": ["None"], "clusterIP": "None", "selector": { "app": "web" } }),
         json!({ "clusterIPs": [], "type": "ExternalName", "selector": { "app": "web" } }),
     ] {
-        assert_eq!(judge(&[service("web", spec)], &[], ""), Services::default());
+        assert_eq!(
+            translate(&[service("web", spec)], &[], ""),
+            Services::default()
+        );
     }
 }
 
 #[test]
-fn every_address_of_a_service_is_translated_but_those_a_balancer_wants_for_itself() {
+fn translates_all_service_addresses_except_proxy_mode_load_balancers() {
     let mut web = service(
         "web",
         json!({ "clusterIPs": ["10.96.0.7", "fd00::7"], "externalIPs": ["198.51.100.1"] }),
@@ -225,13 +241,13 @@ fn every_address_of_a_service_is_translated_but_those_a_balancer_wants_for_itsel
     ] } }))
     .expect("a status");
     assert_eq!(
-        judge(&[web], &[], "").services[0].addresses,
+        translate(&[web], &[], "").services[0].addresses,
         ["10.96.0.7", "198.51.100.1", "203.0.113.1", "fd00::7"].map(address)
     );
 }
 
 #[test]
-fn readiness_decides_as_it_does_on_a_node() {
+fn filters_endpoints_by_readiness_like_kube_proxy() {
     let slices = [slice(
         "web",
         json!([
@@ -244,7 +260,7 @@ fn readiness_decides_as_it_does_on_a_node() {
         ]),
     )];
     assert_eq!(
-        ends(&judge(&[service("web", json!({}))], &slices, "")),
+        first_port_endpoints(&translate(&[service("web", json!({}))], &slices, "")),
         [
             ("10.244.0.3".to_owned(), 8080, EndpointState::Ready),
             ("10.244.0.4".to_owned(), 8080, EndpointState::Ready),
@@ -264,13 +280,13 @@ fn an_endpoint_in_two_slices_counts_once_and_as_ready() {
         slice("web", json!([{ "addresses": ["10.244.0.3"] }])),
     ];
     assert_eq!(
-        ends(&judge(&[service("web", json!({}))], &slices, "")),
+        first_port_endpoints(&translate(&[service("web", json!({}))], &slices, "")),
         [("10.244.0.3".to_owned(), 8080, EndpointState::Ready)]
     );
 }
 
 #[test]
-fn ports_go_by_name_and_protocol_and_a_slice_has_its_own_numbers() {
+fn matches_ports_by_name_and_protocol_per_slice() {
     let web = service(
         "web",
         json!({ "type": "NodePort", "ports": [
@@ -289,14 +305,18 @@ fn ports_go_by_name_and_protocol_and_a_slice_has_its_own_numbers() {
         slice("web", json!([{ "addresses": ["10.244.0.3"] }])),
         other,
     ];
-    let found = judge(&[web], &slices, "");
+    let found = translate(&[web], &slices, "");
     assert_eq!(found.node_addresses, [address("192.0.2.1")]);
     let ports: Vec<_> = found.services[0]
         .ports
         .iter()
         .map(|port| {
-            let ends: Vec<u16> = port.endpoints.iter().map(|end| end.port).collect();
-            (port.protocol, port.port, port.node_port, ends)
+            let endpoints: Vec<u16> = port
+                .endpoints
+                .iter()
+                .map(|endpoint| endpoint.port)
+                .collect();
+            (port.protocol, port.port, port.node_port, endpoints)
         })
         .collect();
     assert_eq!(
@@ -312,14 +332,14 @@ fn ports_go_by_name_and_protocol_and_a_slice_has_its_own_numbers() {
 #[test]
 fn node_addresses_are_left_out_where_no_service_has_a_node_port() {
     assert!(
-        judge(&[service("web", json!({}))], &[], "")
+        translate(&[service("web", json!({}))], &[], "")
             .node_addresses
             .is_empty()
     );
 }
 
 #[test]
-fn affinity_has_its_seconds_or_those_of_the_api_server() {
+fn session_affinity_uses_configured_or_default_timeout() {
     for (spec, seconds) in [
         (json!({}), None),
         (json!({ "sessionAffinity": "ClientIP" }), Some(10_800)),
@@ -328,13 +348,13 @@ fn affinity_has_its_seconds_or_those_of_the_api_server() {
             Some(60),
         ),
     ] {
-        let found = judge(&[service("web", spec)], &[], "");
+        let found = translate(&[service("web", spec)], &[], "");
         assert_eq!(found.services[0].affinity_seconds, seconds);
     }
 }
 
 #[test]
-fn a_local_service_leads_to_the_own_node_only() {
+fn local_traffic_policy_uses_only_same_node_endpoints() {
     let slices = [slice(
         "web",
         json!([
@@ -343,13 +363,19 @@ fn a_local_service_leads_to_the_own_node_only() {
         ]),
     )];
     let web = service("web", json!({ "internalTrafficPolicy": "Local" }));
-    assert_eq!(ends(&judge(&[web], &slices, "")).len(), 1);
+    assert_eq!(
+        first_port_endpoints(&translate(&[web], &slices, "")).len(),
+        1
+    );
     let web = service("web", json!({}));
-    assert_eq!(ends(&judge(&[web], &slices, "")).len(), 2);
+    assert_eq!(
+        first_port_endpoints(&translate(&[web], &slices, "")).len(),
+        2
+    );
 }
 
 #[test]
-fn hints_hold_when_every_ready_endpoint_has_them_and_one_fits() {
+fn topology_hints_apply_only_when_complete_and_matching() {
     let zones = |first: Value, second: Value| {
         let slices = [slice(
             "web",
@@ -358,9 +384,9 @@ fn hints_hold_when_every_ready_endpoint_has_them_and_one_fits() {
                 { "addresses": ["10.244.1.3"], "hints": second },
             ]),
         )];
-        let found = judge(&[service("web", json!({}))], &slices, "");
-        let ends = ends(&found).into_iter();
-        ends.map(|(address, ..)| address).collect::<Vec<_>>()
+        let found = translate(&[service("web", json!({}))], &slices, "");
+        let endpoints = first_port_endpoints(&found).into_iter();
+        endpoints.map(|(address, ..)| address).collect::<Vec<_>>()
     };
     let zone = |name: &str| json!({ "forZones": [{ "name": name }] });
     assert_eq!(zones(zone("a"), zone("b")), ["10.244.0.3"]);
@@ -386,7 +412,7 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
     let networks = ["10.0.0.0/8".parse().expect("a network")];
     let own = candidates(&[&service], &[], &[], &[], &networks);
     let addresses = |service| {
-        for_place(&[service], &place(), &[])
+        for_location(&[service], &location(), &[])
             .services
             .remove(0)
             .addresses
@@ -400,7 +426,7 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
 }
 
 #[test]
-fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
+fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     let external = json!({ "externalIPs": ["192.0.2.7"], "internalTrafficPolicy": "Local" });
     let (web, other) = (
         service("web", external),
@@ -417,7 +443,7 @@ fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
     });
     let pod = RosterPod::new(
         &serde_json::from_value(pod).expect("a pod"),
-        &Selectors::default(),
+        &SelectorIndex::default(),
     );
     let pod = RosterPod {
         groups: vec![("shop/wan".to_owned(), Default::default())],

@@ -61,11 +61,8 @@ fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
 fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
     let own = shop("");
     let catalog = Catalog::new(&own.groups, &own.security_associations, &own.members);
-    let refused = catalog.check(&own.members[0]);
-    assert!(
-        matches!(refused, Err(Conflict::NotAllowed(_))),
-        "{refused:?}"
-    );
+    let result = catalog.resolve_group(&own.members[0]);
+    assert!(matches!(result, Err(Conflict::NotAllowed(_))), "{result:?}");
 
     let shared = platform(SHOP);
     let catalog = catalog.with_groups(&shared.groups, &shared.security_associations);
@@ -73,31 +70,31 @@ fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
 }
 
 #[test]
-fn the_refusal_is_the_same_whether_or_not_the_group_exists() {
-    let refusal = |others: &[GetVpnGroup]| {
+fn rejection_does_not_reveal_whether_group_exists() {
+    let rejection = |others: &[GetVpnGroup]| {
         let own = shop("");
         let groups = [&own.groups[..], others].concat();
-        let judgement = validate(&groups, &own.security_associations, &own.members);
-        judgement.rejection("GroupMember", "all").cloned()
+        let report = validate(&groups, &own.security_associations, &own.members);
+        report.rejection("GroupMember", "all").cloned()
     };
-    let missing = refusal(&[]).expect("the GroupMember is rejected");
+    let missing = rejection(&[]).expect("the GroupMember is rejected");
     assert_eq!(missing.reason, Reason::NotAllowed);
-    assert_eq!(refusal(&platform("").groups), Some(missing));
-    assert_eq!(refusal(&platform(SHOP).groups), None);
+    assert_eq!(rejection(&platform("").groups), Some(missing));
+    assert_eq!(rejection(&platform(SHOP).groups), None);
 }
 
 #[test]
 fn a_group_can_require_node_agents_of_other_namespaces() {
     let shared = platform("  allowedNamespaces: { from: All, placement: Node }\n");
-    let refused_field = |spec: &str| {
+    let rejected_field = |spec: &str| {
         let own = shop(spec);
         let (groups, rules) = (&own.groups, &own.security_associations);
-        let judgement = validate_with_shared(groups, rules, &own.members, &shared.groups);
-        let rejection = judgement.rejection("GroupMember", "all");
+        let report = validate_with_shared(groups, rules, &own.members, &shared.groups);
+        let rejection = report.rejection("GroupMember", "all");
         rejection.map(|rejection| rejection.field.clone())
     };
-    assert_eq!(refused_field("").as_deref(), Some("spec.placement"));
-    assert_eq!(refused_field("  placement: Node\n"), None);
+    assert_eq!(rejected_field("").as_deref(), Some("spec.placement"));
+    assert_eq!(rejected_field("  placement: Node\n"), None);
 }
 
 #[test]
@@ -122,18 +119,18 @@ fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
 }
 
 #[test]
-fn the_policy_refuses_certificates_of_other_namespaces_by_name_and_by_subject() {
+fn policy_rejects_other_namespaces_by_fqdn_and_by_subject() {
     let admits = |spec: &str, kind, pod: &str| {
         let objects = platform(spec);
-        let judgement = validate(
+        let report = validate(
             &objects.groups,
             &objects.security_associations,
             &objects.members,
         );
         let mut policy =
-            policy::in_cluster(judgement.group("wan").expect("valid")).expect("a policy");
+            policy::build_for_cluster(report.group("wan").expect("valid")).expect("a policy");
         let namespaces = BTreeSet::from(["platform", "shop"].map(String::from));
-        policy::keep_to_namespaces(&objects.groups[0], &mut policy.authorization, &namespaces);
+        policy::restrict_to_namespaces(&objects.groups[0], &mut policy.authorization, &namespaces);
         let identity = match kind {
             IdentityKind::Fqdn => format!("{pod}.member.getvpn"),
             _ => format!("CN={pod}.member.getvpn,OU=platform.wan,O=getvpn"),

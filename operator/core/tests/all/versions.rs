@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{group, injected, load, member};
+use crate::support::{group, injection_allowed, load, member};
 use crds::admin::status::{ServerRole, ServerStatus};
 use crds::enrolment::MemberReport;
 use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::group_member::status::{self as member_status, SIDECAR_TOO_OLD};
-use operator_core::key_server::observed::{Observed, PodState, PodView};
+use operator_core::key_server::observed::{ObservedKeyServers, PodState, PodView};
 use operator_core::key_server::status::{
-    self as group_status, Facts, Host, MEMBERS_AHEAD, Members, PODS_LEFT_BEHIND,
+    self as group_status, GroupStatusInputs, KeyServerHost, MEMBERS_AHEAD, MemberCounts,
+    PODS_LEFT_BEHIND,
 };
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
@@ -35,47 +36,47 @@ fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
 }
 
 /// Returns the status of a group whose key servers and members have the given versions.
-fn of_group(servers: &[&str], members: &[(&str, &str)]) -> GetVpnGroupStatus {
-    let own = |(name, version): &(&str, &str)| ((*name).to_owned(), (*version).to_owned());
-    let members = Members {
-        versions: members.iter().map(own).collect(),
-        ..Members::default()
+fn group_status_for_versions(servers: &[&str], members: &[(&str, &str)]) -> GetVpnGroupStatus {
+    let to_owned = |(name, version): &(&str, &str)| ((*name).to_owned(), (*version).to_owned());
+    let members = MemberCounts {
+        versions: members.iter().map(to_owned).collect(),
+        ..MemberCounts::default()
     };
-    with_members(servers, members)
+    group_status_with_members(servers, members)
 }
 
-fn with_members(servers: &[&str], members: Members) -> GetVpnGroupStatus {
+fn group_status_with_members(servers: &[&str], members: MemberCounts) -> GetVpnGroupStatus {
     let objects = load(&group("voice", 7, ""));
-    let observed = Observed {
+    let observed = ObservedKeyServers {
         servers: (0..)
             .zip(servers)
             .map(|(ordinal, version)| server(ordinal, version))
             .collect(),
-        ..Observed::default()
+        ..ObservedKeyServers::default()
     };
-    group_status::status(&Facts {
+    group_status::status(&GroupStatusInputs {
         group: &objects.groups[0],
         previous: None,
         now: time_from_millis(0).expect("a time"),
         paused: false,
-        refusals: &[],
+        group_rejections: &[],
         rejections: &[],
         warnings: &[],
         policy: None,
-        policy_in_force: None,
-        policy_refused: None,
-        host: Some(Host {
+        policy_active: None,
+        policy_rejection: None,
+        host: Some(KeyServerHost {
             group: "voice",
             replicas: servers.len(),
             observed: &observed,
             step: None,
-            growing: Vec::new(),
-            asked: true,
+            expanding_claims: Vec::new(),
+            queried: true,
         }),
         members,
         failure: None,
-        retried: None,
-        signing_key_fault: None,
+        transient_error: None,
+        signing_key_error: None,
         evicted: None,
         pod_selectors: BTreeMap::new(),
         handled_rekey_request: None,
@@ -84,8 +85,18 @@ fn with_members(servers: &[&str], members: Members) -> GetVpnGroupStatus {
 
 /// Returns the status of a GroupMember whose pods report the given versions. `group_spec` and
 /// `member_spec` are appended to the specs.
-fn of_member(pods: &[(&str, &str)], more: &str, own: &str) -> GroupMemberStatus {
-    let objects = load(&[group("voice", 7, more), member("web", "voice", own)].concat());
+fn member_status_for_versions(
+    pods: &[(&str, &str)],
+    group_spec: &str,
+    member_spec: &str,
+) -> GroupMemberStatus {
+    let objects = load(
+        &[
+            group("voice", 7, group_spec),
+            member("web", "voice", member_spec),
+        ]
+        .concat(),
+    );
     let reports: BTreeMap<String, MemberReport> = pods
         .iter()
         .map(|(name, version)| {
@@ -106,13 +117,13 @@ fn of_member(pods: &[(&str, &str)], more: &str, own: &str) -> GroupMemberStatus 
             ready: true,
             on_node: false,
             sidecar_image: Some("sidecar:1".to_owned()),
-            waiting: None,
+            waiting_reason: None,
             no_tun_device: false,
-            made: None,
-            ends: false,
+            created: None,
+            runs_to_completion: false,
         })
         .collect();
-    member_status::status(&member_status::Facts {
+    member_status::status(&member_status::MemberStatusInputs {
         member: &objects.members[0],
         now: time_from_millis(0).expect("a time"),
         rejection: None,
@@ -122,15 +133,15 @@ fn of_member(pods: &[(&str, &str)], more: &str, own: &str) -> GroupMemberStatus 
         registered: None,
         reports: &reports,
         sidecar_image: "sidecar:1",
-        injection: injected(),
+        injection: injection_allowed(),
     })
 }
 
 // GET VPN row 97
 #[test]
-fn members_newer_than_a_key_server_are_named_with_it_before_a_rekey_can_fail() {
-    let said = |servers: &[&str], members: &[(&str, &str)]| {
-        let status = of_group(servers, members);
+fn reports_members_newer_than_key_server() {
+    let message_for = |servers: &[&str], members: &[(&str, &str)]| {
+        let status = group_status_for_versions(servers, members);
         let condition = find(&status.conditions, MEMBERS_AHEAD)?;
         assert_eq!(condition.status, "True");
         assert_eq!(condition.reason, "NewerThanKeyServers");
@@ -138,74 +149,78 @@ fn members_newer_than_a_key_server_are_named_with_it_before_a_rekey_can_fail() {
     };
     let mixed = [("web-0", "0.10.0"), ("web-1", "0.9.0"), ("web-2", "0.10.0")];
     assert_eq!(
-        said(&["0.10.0", "0.9.0", "0.10.0"], &mixed).as_deref(),
+        message_for(&["0.10.0", "0.9.0", "0.10.0"], &mixed).as_deref(),
         Some(
             "members are newer than key server `voice-ks-1` (0.9.0): `web-0` (0.10.0), `web-2` (0.10.0); upgrade the key servers first, or a rekey may fail"
         )
     );
     assert_eq!(
-        said(&["0.10.0", "0.10.0"], &mixed),
+        message_for(&["0.10.0", "0.10.0"], &mixed),
         None,
         "no member is newer than the key servers"
     );
-    assert_eq!(said(&[], &mixed), None, "no key server was queried");
+    assert_eq!(message_for(&[], &mixed), None, "no key server was queried");
     let unreadable = [("web-0", "")];
-    assert_eq!(said(&["0.9.0"], &unreadable), None);
+    assert_eq!(message_for(&["0.9.0"], &unreadable), None);
 }
 
 // GET VPN row 157
 #[test]
-fn a_member_too_old_for_what_is_asked_of_it_is_named_with_the_feature() {
-    let said = |pods: &[(&str, &str)], more: &str, own: &str| {
-        let status = of_member(pods, more, own);
+fn reports_members_too_old_for_configured_feature() {
+    let message_for = |pods: &[(&str, &str)], group_spec: &str, member_spec: &str| {
+        let status = member_status_for_versions(pods, group_spec, member_spec);
         let condition = find(&status.conditions, SIDECAR_TOO_OLD)?;
         assert_eq!(condition.status, "True");
         Some(condition.message.clone())
     };
     let pods = [("web-0", "0.1.0"), ("web-1", "0.0.9"), ("web-2", "0.2.0")];
-    let copies = "  multicastDelivery: HeadEndReplication\n";
+    let replication = "  multicastDelivery: HeadEndReplication\n";
     assert_eq!(
-        said(&pods, copies, "").as_deref(),
+        message_for(&pods, replication, "").as_deref(),
         Some(
             "`multicastDelivery: HeadEndReplication` needs members of version 0.1.0: `web-1` (0.0.9); restart them"
         )
     );
-    let direction =
-        said(&pods, "", "  direction: InboundOptional\n").expect("the outdated member is reported");
+    let direction = message_for(&pods, "", "  direction: InboundOptional\n")
+        .expect("the outdated member is reported");
     assert!(
         direction.contains("`direction: InboundOptional`"),
         "{direction}"
     );
-    assert_eq!(said(&pods, "", ""), None, "no newer feature is configured");
     assert_eq!(
-        said(&pods[..1], copies, ""),
+        message_for(&pods, "", ""),
+        None,
+        "no newer feature is configured"
+    );
+    assert_eq!(
+        message_for(&pods[..1], replication, ""),
         None,
         "the member is new enough"
     );
 }
 
 #[test]
-fn a_group_names_pods_that_are_members_without_a_group_member() {
-    let judge = |left_behind: &[&str]| {
-        let members = Members {
-            left_behind: left_behind.iter().map(|pod| (*pod).to_owned()).collect(),
-            ..Members::default()
+fn reports_orphaned_member_pods() {
+    let condition_for = |orphaned_pods: &[&str]| {
+        let members = MemberCounts {
+            orphaned_pods: orphaned_pods.iter().map(|pod| (*pod).to_owned()).collect(),
+            ..MemberCounts::default()
         };
-        let status = with_members(&[], members);
+        let status = group_status_with_members(&[], members);
         find(&status.conditions, PODS_LEFT_BEHIND).cloned()
     };
-    let condition = judge(&["web-0", "web-1"]).expect("the condition exists");
+    let condition = condition_for(&["web-0", "web-1"]).expect("the condition exists");
     assert_eq!(condition.reason, "GroupMemberGone");
     assert!(
         condition.message.contains("`web-0`, `web-1`"),
         "{}",
         condition.message
     );
-    assert_eq!(judge(&[]), None);
+    assert_eq!(condition_for(&[]), None);
 }
 
 #[test]
-fn no_certificate_for_reading_is_issued_while_a_key_server_takes_it_for_an_administrators() {
+fn reader_certificate_requires_support_from_all_key_servers() {
     let pod = |ordinal: usize| PodView {
         name: format!("voice-ks-{ordinal}"),
         uid: String::new(),
@@ -215,15 +230,18 @@ fn no_certificate_for_reading_is_issued_while_a_key_server_takes_it_for_an_admin
         deleting: false,
         problem: None,
     };
-    let mut observed = Observed::default();
-    assert!(!observed.know_readers(), "there are no key servers");
+    let mut observed = ObservedKeyServers::default();
+    assert!(!observed.all_support_readers(), "there are no key servers");
     observed.pods = (0..2).map(|ordinal| (ordinal, pod(ordinal))).collect();
     observed.servers = BTreeMap::from([server(0, "2")]);
-    assert!(!observed.know_readers(), "one key server has not responded");
+    assert!(
+        !observed.all_support_readers(),
+        "one key server has not responded"
+    );
     let (_, mut earlier) = server(1, "1");
     earlier.knows_readers = false;
     observed.servers.insert(1, earlier);
-    assert!(!observed.know_readers());
+    assert!(!observed.all_support_readers());
     observed.servers.extend([server(1, "2")]);
-    assert!(observed.know_readers());
+    assert!(observed.all_support_readers());
 }

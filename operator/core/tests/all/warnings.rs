@@ -3,11 +3,11 @@
 use crate::support::{association, group, load, member, permit};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
 use crds::v1alpha1::SecurityAssociationStatus;
-use operator_core::association::{ACCEPTED, Outcome, status};
+use operator_core::association::{ACCEPTED, AssociationOutcome, status};
 use operator_core::conditions::{find, time_from_millis};
 use operator_core::group::validate;
-use operator_core::group_member::coverage::{InClear, Place, uncovered};
-use operator_core::member::{Surroundings, allow_clear};
+use operator_core::group_member::coverage::{PodAddresses, UncoveredPod, uncovered_pods};
+use operator_core::member::{MemberEnvironment, fail_close_exemptions};
 use operator_core::namespace;
 use operator_core::policy::{build, revision, summary};
 
@@ -32,7 +32,7 @@ fn policy(text: &[String]) -> GroupPolicy {
     build(&validated).expect("built")
 }
 
-fn of_rules(rules: &[&str]) -> GroupPolicy {
+fn policy_with_rules(rules: &[&str]) -> GroupPolicy {
     policy(&[
         group("voice", 1, ""),
         association("own", "voice", 1, rules, ""),
@@ -40,14 +40,14 @@ fn of_rules(rules: &[&str]) -> GroupPolicy {
 }
 
 /// Returns the status of a group's only SecurityAssociation, which has `rules`.
-fn status_of(rules: &[&str]) -> SecurityAssociationStatus {
+fn association_status(rules: &[&str]) -> SecurityAssociationStatus {
     let text = [
         group("voice", 1, ""),
         association("own", "voice", 1, rules, ""),
     ];
     let manifests = load(&text.concat());
-    let built = of_rules(rules);
-    let outcome = Outcome::Accepted {
+    let built = policy_with_rules(rules);
+    let outcome = AssociationOutcome::Accepted {
         policy: &built,
         warnings: warnings(rules),
     };
@@ -57,7 +57,7 @@ fn status_of(rules: &[&str]) -> SecurityAssociationStatus {
 
 // GET VPN row 8
 #[test]
-fn rules_for_public_addresses_raise_a_warning_that_names_the_exposure() {
+fn warns_about_rules_for_public_addresses() {
     for private in [
         "10.0.0.0/8",
         "172.20.0.0/16",
@@ -77,7 +77,7 @@ fn rules_for_public_addresses_raise_a_warning_that_names_the_exposure() {
         );
     }
     // The warning appears in the SecurityAssociation's `Accepted` condition.
-    let status = status_of(&[&permit("web", "8.8.8.0/24")]);
+    let status = association_status(&[&permit("web", "8.8.8.0/24")]);
     let condition = find(&status.conditions, ACCEPTED).expect("a condition");
     assert!(
         condition
@@ -88,7 +88,7 @@ fn rules_for_public_addresses_raise_a_warning_that_names_the_exposure() {
 
 // GET VPN row 109
 #[test]
-fn a_rule_without_its_mirror_raises_a_warning_that_names_the_flipped_one() {
+fn warns_about_missing_mirror_rule() {
     let one_way = "name: web, action: Permit, protocol: TCP, source: 10.1.0.0/16, destination: 10.2.0.0/16, destinationPorts: [\"443\"], mirror: Disabled";
     assert_eq!(
         warnings(&[one_way]),
@@ -96,10 +96,10 @@ fn a_rule_without_its_mirror_raises_a_warning_that_names_the_flipped_one() {
             "MissingMirror: no rule encrypts the return traffic of rule `web`: from 10.2.0.0/16 port 443 to 10.1.0.0/16"
         ]
     );
-    let back = "name: back, action: Permit, protocol: TCP, source: 10.2.0.0/16, destination: 10.1.0.0/16, sourcePorts: [\"443\"], mirror: Disabled";
-    assert_eq!(warnings(&[one_way, back]), Vec::<String>::new());
-    let by_itself = one_way.replace(", mirror: Disabled", "");
-    assert_eq!(warnings(&[&by_itself]), Vec::<String>::new());
+    let reverse = "name: back, action: Permit, protocol: TCP, source: 10.2.0.0/16, destination: 10.1.0.0/16, sourcePorts: [\"443\"], mirror: Disabled";
+    assert_eq!(warnings(&[one_way, reverse]), Vec::<String>::new());
+    let auto_mirrored = one_way.replace(", mirror: Disabled", "");
+    assert_eq!(warnings(&[&auto_mirrored]), Vec::<String>::new());
     // A multicast address is never a source, so the rule needs no mirror.
     let stream = "name: stream, action: Permit, source: 10.1.0.0/16, destination: 239.1.0.0/16";
     assert_eq!(warnings(&[stream]), Vec::<String>::new());
@@ -107,7 +107,7 @@ fn a_rule_without_its_mirror_raises_a_warning_that_names_the_flipped_one() {
 
 // GET VPN row 121
 #[test]
-fn many_rules_for_adjacent_networks_bring_the_hint_to_summarise() {
+fn suggests_aggregating_adjacent_networks() {
     let rules: Vec<String> = (0..40)
         .map(|index| permit(&format!("r{index}"), &format!("10.3.{index}.0/24")))
         .collect();
@@ -118,10 +118,10 @@ fn many_rules_for_adjacent_networks_bring_the_hint_to_summarise() {
             "40 permit rules cover adjacent networks and could be merged into 2 (10.3.0.0/19, 10.3.32.0/21); fewer, wider rules take fewer SAs"
         ]
     );
-    let apart: Vec<String> = (0..40)
+    let non_adjacent: Vec<String> = (0..40)
         .map(|index| permit(&format!("r{index}"), &format!("10.{index}.7.0/24")))
         .collect();
-    let refs: Vec<&str> = apart.iter().map(String::as_str).collect();
+    let refs: Vec<&str> = non_adjacent.iter().map(String::as_str).collect();
     assert_eq!(warnings(&refs), Vec::<String>::new());
 }
 
@@ -131,8 +131,8 @@ fn a_symmetric_rule_costs_two_sas_an_asymmetric_pair_four_and_a_deny_none() {
     // `cost` returns the SA counts from the group's status and from the SecurityAssociation's
     // status.
     let cost = |rules: &[&str]| {
-        let of_group = summary(&of_rules(rules)).security_associations;
-        (of_group, status_of(rules).security_associations)
+        let group_count = summary(&policy_with_rules(rules)).security_associations;
+        (group_count, association_status(rules).security_associations)
     };
     let same = permit("same", "10.0.0.0/8");
     assert_eq!(cost(&[&same]), (2, 2));
@@ -167,16 +167,16 @@ fn a_hundred_permits_make_two_hundred_sas() {
         object("low", 1, &refs(&low)),
         object("high", 2, &refs(&high)),
     ]);
-    let figures = summary(&built);
+    let counts = summary(&built);
     assert_eq!(
-        (figures.permit_rules, figures.security_associations),
+        (counts.permit_rules, counts.security_associations),
         (100, 200)
     );
 }
 
 // GET VPN row 122
 #[test]
-fn a_flow_that_one_member_keeps_in_clear_changes_nothing_for_the_others() {
+fn bypass_of_one_member_does_not_affect_other_members() {
     let base = [
         group("voice", 1, ""),
         association("own", "voice", 1, &[&permit("all", "10.0.0.0/8")], ""),
@@ -189,17 +189,18 @@ fn a_flow_that_one_member_keeps_in_clear_changes_nothing_for_the_others() {
     );
     let with_routing = [base.to_vec(), vec![routing]].concat();
     // `evaluate` returns the group's policy revision and each member's fail-close exemptions.
-    let told = |text: &[String]| {
+    let evaluate = |text: &[String]| {
         let manifests = load(&text.concat());
         let (groups, associations) = (&manifests.groups, &manifests.security_associations);
-        let judgement = namespace::validate(groups, associations, &manifests.members);
-        let of_group = build(judgement.group("voice").expect("served")).expect("built");
+        let report = namespace::validate(groups, associations, &manifests.members);
+        let group_policy = build(report.group("voice").expect("served")).expect("built");
         let members = manifests.members.iter();
-        let of_members = members.map(|member| allow_clear(member, &Surroundings::default()));
-        (revision(&of_group), of_members.collect::<Vec<_>>())
+        let exemptions =
+            members.map(|member| fail_close_exemptions(member, &MemberEnvironment::default()));
+        (revision(&group_policy), exemptions.collect::<Vec<_>>())
     };
-    let (before, others) = told(&base);
-    let (after, all) = told(&with_routing);
+    let (before, others) = evaluate(&base);
+    let (after, all) = evaluate(&with_routing);
     assert_eq!(before, after);
     assert_eq!(others[0], all[0]);
     assert!(
@@ -210,8 +211,8 @@ fn a_flow_that_one_member_keeps_in_clear_changes_nothing_for_the_others() {
 
 // GET VPN rows 125, 127, 128, 130
 #[test]
-fn what_an_association_leaves_out_has_its_default_in_force() {
-    let built = of_rules(&[&permit("all", "10.0.0.0/8")]);
+fn omitted_association_fields_use_defaults() {
+    let built = policy_with_rules(&[&permit("all", "10.0.0.0/8")]);
     let own = &built.security_associations[0];
     assert_eq!(own.lifetime_ms, 3_600_000);
     assert_eq!(own.lifetime_kilobytes, 4_608_000);
@@ -229,28 +230,33 @@ fn what_an_association_leaves_out_has_its_default_in_force() {
 
 /// Returns the names of the pods, given by their addresses, that a group with `rules`
 /// unintentionally leaves unencrypted.
-fn left_out(rules: &[&str], of_group: &str, of_member: &str, pods: &[&[&str]]) -> Vec<String> {
+fn uncovered_names(
+    rules: &[&str],
+    group_spec: &str,
+    member_spec: &str,
+    pods: &[&[&str]],
+) -> Vec<String> {
     let text = [
-        group("voice", 1, of_group),
+        group("voice", 1, group_spec),
         association("own", "voice", 1, rules, ""),
     ];
-    let objects = load(&member("phones", "voice", of_member));
-    let places: Vec<Place> = pods
+    let objects = load(&member("phones", "voice", member_spec));
+    let pod_addresses: Vec<PodAddresses> = pods
         .iter()
         .zip('a'..)
-        .map(|(addresses, name)| Place {
+        .map(|(addresses, name)| PodAddresses {
             pod: name.to_string(),
             addresses: addresses
                 .iter()
-                .map(|one| one.parse().expect("an address"))
+                .map(|address| address.parse().expect("an address"))
                 .collect(),
         })
         .collect();
     let policy = policy(&text);
-    let found = uncovered(&policy, &objects.members[0], &places);
-    let name = |pod: &InClear<'_>| {
-        let some = if pod.all { "" } else { " partly" };
-        format!("{}{some}", pod.pod)
+    let found = uncovered_pods(&policy, &objects.members[0], &pod_addresses);
+    let name = |pod: &UncoveredPod<'_>| {
+        let suffix = if pod.fully_uncovered { "" } else { " partly" };
+        format!("{}{suffix}", pod.pod)
     };
     found.iter().map(name).collect()
 }
@@ -258,40 +264,40 @@ fn left_out(rules: &[&str], of_group: &str, of_member: &str, pods: &[&[&str]]) -
 #[test]
 fn pods_with_no_address_in_any_permit_rule_are_found() {
     let other = permit("pods", "192.168.0.0/16");
-    let left_out = |rules: &[&str], pods: &[&[&str]]| left_out(rules, "", "", pods);
+    let uncovered_names = |rules: &[&str], pods: &[&[&str]]| uncovered_names(rules, "", "", pods);
     assert_eq!(
-        left_out(&[&other], &[&["192.168.7.1"], &["10.244.1.7"], &[]]),
+        uncovered_names(&[&other], &[&["192.168.7.1"], &["10.244.1.7"], &[]]),
         ["b"],
         "pod a is covered, and pod c has no address yet"
     );
     assert_eq!(
-        left_out(&[&other], &[&["fd00::7", "192.168.7.1"], &["fd00::8"]]),
+        uncovered_names(&[&other], &[&["fd00::7", "192.168.7.1"], &["fd00::8"]]),
         ["a partly", "b"],
         "no rule covers the other IP version"
     );
     let web = "name: web, action: Permit, protocol: TCP, source: 192.168.0.0/16, destination: 10.244.0.0/16, destinationPorts: [\"443\"], mirror: Disabled";
     assert_eq!(
-        left_out(&[web], &[&["10.244.1.7"]]),
+        uncovered_names(&[web], &[&["10.244.1.7"]]),
         [""; 0],
         "a one-way rule for one port counts as coverage"
     );
     // A rule for one protocol or for other hosts does not exempt the rest of the pod's traffic.
-    for beside in [
+    for extra_rule in [
         "name: ssh, action: Deny, protocol: TCP, source: 0.0.0.0/0, destination: 0.0.0.0/0, destinationPorts: [\"22\"]",
         "name: ping, action: Deny, protocol: ICMP, source: 10.0.0.0/8, destination: 0.0.0.0/0",
         "name: services, action: Deny, source: 0.0.0.0/0, destination: 10.96.0.0/12",
         "name: stream, action: Permit, source: 192.168.0.0/16, destination: 239.1.0.0/16",
     ] {
         assert_eq!(
-            left_out(&[beside, &other], &[&["10.244.1.7"]]),
+            uncovered_names(&[extra_rule, &other], &[&["10.244.1.7"]]),
             ["a"],
-            "{beside}"
+            "{extra_rule}"
         );
     }
 }
 
 #[test]
-fn pods_that_are_in_clear_on_purpose_are_not_pointed_out() {
+fn ignores_intentionally_unencrypted_pods() {
     let other = permit("pods", "192.168.0.0/16");
     let pod: &[&[&str]] = &[&["10.244.1.7"]];
     for deny in [
@@ -299,19 +305,23 @@ fn pods_that_are_in_clear_on_purpose_are_not_pointed_out() {
         "name: own, action: Deny, source: 10.244.0.0/16, destination: 0.0.0.0/0",
         "name: own, action: Deny, source: 192.168.0.0/16, destination: 10.0.0.0/8",
     ] {
-        assert_eq!(left_out(&[deny, &other], "", "", pod), [""; 0], "{deny}");
+        assert_eq!(
+            uncovered_names(&[deny, &other], "", "", pod),
+            [""; 0],
+            "{deny}"
+        );
     }
     let stream = "name: stream, action: Permit, source: 192.168.0.0/16, destination: 239.1.0.0/16";
     assert_eq!(
-        left_out(&[stream], "", "", pod),
+        uncovered_names(&[stream], "", "", pod),
         [""; 0],
         "any pod may receive multicast"
     );
-    let receives = "  direction: ReceiveOnly\n";
-    for (of_group, of_member, warns) in [
+    let receive_only = "  direction: ReceiveOnly\n";
+    for (group_spec, member_spec, warns) in [
         ("", "", true),
-        (receives, "", false),
-        (receives, "  direction: Bidirectional\n", true),
+        (receive_only, "", false),
+        (receive_only, "  direction: Bidirectional\n", true),
         ("", "  direction: InboundOptional\n", true),
         ("", "  direction: InboundOnly\n", false),
         ("", "  bypass: [{ name: all }]\n", false),
@@ -324,7 +334,7 @@ fn pods_that_are_in_clear_on_purpose_are_not_pointed_out() {
         // A pod's status does not list the addresses of secondary interfaces.
         ("", "  interfaces: [net1]\n", false),
     ] {
-        let found = left_out(&[&other], of_group, of_member, pod);
-        assert_eq!(found.len(), usize::from(warns), "{of_group}{of_member}");
+        let found = uncovered_names(&[&other], group_spec, member_spec, pod);
+        assert_eq!(found.len(), usize::from(warns), "{group_spec}{member_spec}");
     }
 }

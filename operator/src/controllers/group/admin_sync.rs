@@ -13,26 +13,26 @@ use crds::policy::{GroupPolicy, Rule};
 use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use operator_core::key_server::observed::Observed;
-use operator_core::key_server::status::{rekey_request, rotation_due};
+use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::status::{rotation_due, truncate_rekey_request};
 use operator_core::{labels, names, policy};
 
-use crate::controllers::shared_state::{Memory, Worker};
-use crate::error::{Asking as _, Error};
-use crate::key_server_client::Dialled;
-use crate::member_lists::Rows;
+use crate::controllers::shared_state::{CachedGroupState, ControllerState};
+use crate::error::{AdminContext as _, Error};
+use crate::key_server_client::KeyServerClient;
+use crate::member_lists::MemberRows;
 use crate::status::now;
 use crate::{group_pods, kube_requests};
 
 /// Maximum age of the cached member list while the member count and key generation are unchanged.
-const LISTING: Duration = Duration::from_secs(60);
+const MEMBER_LIST_TTL: Duration = Duration::from_secs(60);
 /// Entries of a signing key Secret: the encrypted PKCS#8 key in PEM, and its passphrase.
-const SIGNING_KEY: &str = "key.pem";
-const PASSPHRASE: &str = "passphrase";
+const SIGNING_KEY_ENTRY: &str = "key.pem";
+const PASSPHRASE_ENTRY: &str = "passphrase";
 
 /// The desired state of a group on its key servers.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted<'a> {
+pub(super) struct DesiredGroup<'a> {
     /// The policy to push; `None` while the group's resources fail validation.
     pub(super) policy: Option<&'a GroupPolicy>,
     /// The namespaces that may have members; `None` if all may.
@@ -41,191 +41,199 @@ pub(super) struct Wanted<'a> {
 
 /// The result of synchronizing a group with its primary key server.
 #[derive(Default)]
-pub(super) struct Programmed {
+pub(super) struct SyncOutcome {
     /// Whether the desired policy is active on the key servers; `None` if unknown, for example
     /// without a primary.
-    pub(super) in_force: Option<bool>,
+    pub(super) policy_active: Option<bool>,
     /// The error message if the policy was rejected.
-    pub(super) refused: Option<String>,
+    pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
-    pub(super) rows: Option<Arc<Rows>>,
+    pub(super) rows: Option<Arc<MemberRows>>,
     /// Value of the rekey annotation that has been handled but is not recorded in the status yet.
     pub(super) handled_rekey_request: Option<String>,
     /// Condition reason and message if the signing key could not be imported from its Secret.
-    pub(super) signing_key_fault: Option<(&'static str, String)>,
+    pub(super) signing_key_error: Option<(&'static str, String)>,
     /// The evicted members; `None` if the key servers could not list them.
     pub(super) evicted: Option<EvictedStatus>,
 }
 
 /// Synchronizes the group with the primary key server. Updates `observed` with the group's new
 /// state and records progress in `outcome`, even on error.
-pub(super) async fn program(
-    worker: &Worker,
+pub(super) async fn sync_group(
+    state: &ControllerState,
     group: &GetVpnGroup,
-    wanted: Wanted<'_>,
-    dialled: &Dialled,
-    observed: &mut Observed,
-    memory: &mut Memory,
-    done: &mut Programmed,
+    desired: DesiredGroup<'_>,
+    admin_client: &KeyServerClient,
+    observed: &mut ObservedKeyServers,
+    group_state: &mut CachedGroupState,
+    outcome: &mut SyncOutcome,
 ) -> Result<(), Error> {
-    let (own, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let Some((ordinal, client)) = dialled.primary(observed) else {
+    let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
+    let Some((ordinal, client)) = admin_client.primary(observed) else {
         return Ok(());
     };
     // Start from the cached member list, so that it survives a failed request.
-    done.rows = worker.observations.get(&own, &name);
-    let mut primary = Primary {
-        worker,
+    outcome.rows = state.member_lists.get(&namespace, &name);
+    let mut primary = PrimarySession {
+        state,
         group,
-        namespace: &own,
+        namespace: &namespace,
         name: &name,
         client,
-        memory,
+        group_state,
     };
-    if let Some(wanted) = wanted.policy {
+    if let Some(desired) = desired.policy {
         let pushed = primary
-            .push_policy(wanted, view(observed, ordinal, &name))
+            .push_policy(desired, find_group_status(observed, ordinal, &name))
             .await?;
-        done.in_force = Some(!matches!(pushed, Pushed::Refused(_)));
+        outcome.policy_active = Some(!matches!(pushed, PushOutcome::Rejected(_)));
         match pushed {
-            Pushed::Same => {}
-            Pushed::Taken(view) => replace_view(observed, ordinal, *view),
-            Pushed::Refused(message) => done.refused = Some(message),
+            PushOutcome::Unchanged => {}
+            PushOutcome::Accepted(view) => replace_group_status(observed, ordinal, *view),
+            PushOutcome::Rejected(message) => outcome.policy_rejection = Some(message),
         }
     }
-    let Some(view) = view(observed, ordinal, &name).cloned() else {
-        done.rows = None;
+    let Some(view) = find_group_status(observed, ordinal, &name).cloned() else {
+        outcome.rows = None;
         return Ok(());
     };
     let server = observed.servers.get(&ordinal);
-    let formation = server.and_then(|server| server.formation.clone());
+    let cluster_id = server.and_then(|server| server.formation.clone());
     // Restore evictions early, before evicted members can register again.
     primary
-        .restore_evictions(formation.as_deref(), &view)
+        .restore_evictions(cluster_id.as_deref(), &view)
         .await?;
-    done.signing_key_fault = primary.signing_key(&view).await?;
-    done.handled_rekey_request = primary.rekey().await?;
-    let listed = primary.rows(&view).await?;
-    done.evicted = primary.evicted(formation, &view).await?;
+    outcome.signing_key_error = primary.sync_signing_key(&view).await?;
+    outcome.handled_rekey_request = primary.handle_rekey_request().await?;
+    let listed = primary.list_members(&view).await?;
+    outcome.evicted = primary.list_evicted(cluster_id, &view).await?;
     let mut rows = primary.report_departures(listed).await;
-    if let Some(admitted) = wanted.namespaces {
-        let in_force = done.in_force == Some(true);
-        rows = primary.evict_withdrawn(rows, admitted, in_force).await?;
+    if let Some(admitted) = desired.namespaces {
+        let active = outcome.policy_active == Some(true);
+        rows = primary
+            .evict_disallowed_members(rows, admitted, active)
+            .await?;
     }
-    done.rows = Some(rows);
+    outcome.rows = Some(rows);
     Ok(())
 }
 
-fn view<'a>(observed: &'a Observed, ordinal: usize, name: &str) -> Option<&'a GroupStatus> {
+fn find_group_status<'a>(
+    observed: &'a ObservedKeyServers,
+    ordinal: usize,
+    name: &str,
+) -> Option<&'a GroupStatus> {
     let server = observed.servers.get(&ordinal)?;
     server.groups.iter().find(|group| group.name == name)
 }
 
-fn replace_view(observed: &mut Observed, ordinal: usize, view: GroupStatus) {
+fn replace_group_status(observed: &mut ObservedKeyServers, ordinal: usize, view: GroupStatus) {
     if let Some(server) = observed.servers.get_mut(&ordinal) {
         server.groups.retain(|group| group.name != view.name);
         server.groups.push(view);
     }
 }
 
-enum Pushed {
-    Same,
+enum PushOutcome {
+    Unchanged,
     /// The key servers accepted the policy and returned this group status.
-    Taken(Box<GroupStatus>),
-    Refused(String),
+    Accepted(Box<GroupStatus>),
+    Rejected(String),
 }
 
 /// Admin API operations for one group on its primary key server.
-pub(super) struct Primary<'a> {
-    pub(super) worker: &'a Worker,
+pub(super) struct PrimarySession<'a> {
+    pub(super) state: &'a ControllerState,
     pub(super) group: &'a GetVpnGroup,
     pub(super) namespace: &'a str,
     pub(super) name: &'a str,
     pub(super) client: Client,
-    pub(super) memory: &'a mut Memory,
+    pub(super) group_state: &'a mut CachedGroupState,
 }
 
-impl Primary<'_> {
+impl PrimarySession<'_> {
     /// Sends the policy to the key servers, unless it is already active.
     async fn push_policy(
         &mut self,
-        wanted: &GroupPolicy,
+        desired: &GroupPolicy,
         view: Option<&GroupStatus>,
-    ) -> Result<Pushed, Error> {
-        let revision = policy::revision(wanted);
+    ) -> Result<PushOutcome, Error> {
+        let revision = policy::revision(desired);
         let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
-        let mut introduces_roster = needs_roster(wanted);
+        let mut introduces_roster = needs_roster(desired);
         if let Some(view) = view {
-            let in_force = Some((view.policy_revision, revision.clone()));
-            if self.memory.in_force == in_force {
-                return Ok(Pushed::Same);
+            let active = Some((view.policy_revision, revision.clone()));
+            if self.group_state.active_policy == active {
+                return Ok(PushOutcome::Unchanged);
             }
-            let held = self.client.policy(&wanted.name).await;
-            let held = held.asking("read the policy of the key servers")?;
-            if held == *wanted {
-                self.memory.in_force = in_force;
-                return Ok(Pushed::Same);
+            let current = self.client.policy(&desired.name).await;
+            let current = current.admin_context("read the policy of the key servers")?;
+            if current == *desired {
+                self.group_state.active_policy = active;
+                return Ok(PushOutcome::Unchanged);
             }
-            introduces_roster &= !needs_roster(&held);
+            introduces_roster &= !needs_roster(&current);
         }
         if introduces_roster
-            && let Some(message) = group_pods::without_roster(&self.worker.context, self.group)
+            && let Some(message) = group_pods::roster_support_error(&self.state.context, self.group)
         {
-            return Ok(Pushed::Refused(message));
+            return Ok(PushOutcome::Rejected(message));
         }
-        let view = match self.client.put_group(wanted).await {
+        let view = match self.client.put_group(desired).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
-                return Ok(Pushed::Refused(body.message));
+                return Ok(PushOutcome::Rejected(body.message));
             }
-            other => other.asking("push the policy to the key servers")?,
+            other => other.admin_context("push the policy to the key servers")?,
         };
         tracing::info!(
-            group = wanted.name,
+            group = desired.name,
             revision,
             "the key servers accepted the policy"
         );
-        self.worker.context.metrics.policies.inc();
-        self.memory.in_force = Some((view.policy_revision, revision));
-        Ok(Pushed::Taken(Box::new(view)))
+        self.state.context.metrics.policies_pushed.inc();
+        self.group_state.active_policy = Some((view.policy_revision, revision));
+        Ok(PushOutcome::Accepted(Box::new(view)))
     }
 
     /// Imports the signing key from its Secret, or rotates a generated key when due. Returns a
     /// condition reason and message if the Secret cannot be used.
-    async fn signing_key(
+    async fn sync_signing_key(
         &mut self,
         view: &GroupStatus,
     ) -> Result<Option<(&'static str, String)>, Error> {
-        let wanted = &self.group.spec.rekey.signing_key;
-        if wanted.source == SigningKeySource::Generated {
-            self.rotate(view).await?;
+        let desired = &self.group.spec.rekey.signing_key;
+        if desired.source == SigningKeySource::Generated {
+            self.rotate_signing_key_if_due(view).await?;
         }
-        let (SigningKeySource::Secret, Some(reference)) = (wanted.source, &wanted.secret_ref)
+        let (SigningKeySource::Secret, Some(reference)) = (desired.source, &desired.secret_ref)
         else {
             return Ok(None);
         };
-        let client = &self.worker.context.client;
+        let client = &self.state.context.client;
         let found =
             kube_requests::read::<Secret>(client, "Secret", self.namespace, &reference.name)
                 .await?;
         let Some(secret) = found else {
             let message = format!(
-                "Secret `{}` does not exist; create it with `{SIGNING_KEY}` (encrypted PKCS#8) and `{PASSPHRASE}`",
+                "Secret `{}` does not exist; create it with `{SIGNING_KEY_ENTRY}` (encrypted PKCS#8) and `{PASSPHRASE_ENTRY}`",
                 reference.name
             );
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
         // Treat a key that is still being announced to members as already installed.
-        let held = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
-        let fingerprint = held.map(|key| key.fingerprint.clone());
+        let current = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
+        let fingerprint = current.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
-        if self.memory.signing_key == seen {
+        if self.group_state.signing_key == seen {
             return Ok(None);
         }
-        let text = |entry| crate::ca::secret_text(&secret, entry);
-        let (Some(pem), Some(passphrase)) = (text(SIGNING_KEY), text(PASSPHRASE)) else {
+        let read_entry = |entry| crate::ca::secret_string(&secret, entry);
+        let (Some(pem), Some(passphrase)) =
+            (read_entry(SIGNING_KEY_ENTRY), read_entry(PASSPHRASE_ENTRY))
+        else {
             let message = format!(
-                "Secret `{}` needs the entries `{SIGNING_KEY}` (encrypted PKCS#8 in PEM) and `{PASSPHRASE}`",
+                "Secret `{}` needs the entries `{SIGNING_KEY_ENTRY}` (encrypted PKCS#8 in PEM) and `{PASSPHRASE_ENTRY}`",
                 reference.name
             );
             return Ok(Some(("InvalidSecret", message)));
@@ -247,8 +255,9 @@ impl Primary<'_> {
                 Ok(Some(("InvalidSecret", body.message)))
             }
             other => {
-                let key = other.asking("import the signing key")?;
-                self.memory.signing_key = seen.map(|(version, _)| (version, Some(key.fingerprint)));
+                let key = other.admin_context("import the signing key")?;
+                self.group_state.signing_key =
+                    seen.map(|(version, _)| (version, Some(key.fingerprint)));
                 Ok(None)
             }
         }
@@ -256,18 +265,21 @@ impl Primary<'_> {
 
     /// Rotates a generated signing key that is older than the group's rotation period. The age
     /// counts from when its fingerprint was first seen, which the status records.
-    async fn rotate(&self, view: &GroupStatus) -> Result<(), Error> {
+    async fn rotate_signing_key_if_due(&self, view: &GroupStatus) -> Result<(), Error> {
         let status = self.group.status.as_ref();
-        let known = status.and_then(|status| status.signing_key.as_ref());
+        let recorded = status.and_then(|status| status.signing_key.as_ref());
         let days = self.group.spec.rekey.signing_key.rotation_period_days;
-        let present = view.signing_key.as_ref().map(|key| &*key.fingerprint);
-        let under_way = view.next_signing_key.is_some();
-        if under_way || !known.is_some_and(|known| rotation_due(known, days, present, &now())) {
+        let current_fingerprint = view.signing_key.as_ref().map(|key| &*key.fingerprint);
+        let rotation_in_progress = view.next_signing_key.is_some();
+        if rotation_in_progress
+            || !recorded
+                .is_some_and(|recorded| rotation_due(recorded, days, current_fingerprint, &now()))
+        {
             return Ok(());
         }
         let request = SigningKeyRotationRequest::default();
         let rotated = self.client.rotate_signing_key(self.name, &request).await;
-        let key = rotated.asking("rotate the signing key")?;
+        let key = rotated.admin_context("rotate the signing key")?;
         tracing::info!(
             group = self.name,
             label = key.label,
@@ -279,45 +291,54 @@ impl Primary<'_> {
 
     /// Triggers one rekey per value of the rekey annotation. Returns that value until the status
     /// records it as handled.
-    async fn rekey(&mut self) -> Result<Option<String>, Error> {
-        let Some(request) = due_rekey(self.group) else {
+    async fn handle_rekey_request(&mut self) -> Result<Option<String>, Error> {
+        let Some(request) = pending_rekey_request(self.group) else {
             return Ok(None);
         };
         // Also track the request in memory, so that a failing status update does not cause repeated
         // rekeys.
-        if self.memory.rekey_request.as_ref() != Some(&request) {
-            let asked = self.client.rekey(self.name, &RekeyRequest::default()).await;
-            asked.asking("request a rekey")?;
-            self.memory.rekey_request = Some(request.clone());
+        if self.group_state.rekey_request.as_ref() != Some(&request) {
+            let result = self.client.rekey(self.name, &RekeyRequest::default()).await;
+            result.admin_context("request a rekey")?;
+            self.group_state.rekey_request = Some(request.clone());
         }
         Ok(Some(request))
     }
 
     /// Returns the registered members. Uses the cached list unless it has expired or the member
     /// count or key generation has changed.
-    async fn rows(&mut self, view: &GroupStatus) -> Result<Arc<Rows>, Error> {
+    async fn list_members(&mut self, view: &GroupStatus) -> Result<Arc<MemberRows>, Error> {
         let (namespace, name) = (self.namespace, self.name);
-        let present = runtime::clock::now();
-        let before = self.memory.members_listed;
-        let fresh = before.is_some_and(|(at, count, generation)| {
-            present.duration_since(at) < LISTING
+        let now = runtime::clock::now();
+        let last_listing = self.group_state.last_member_listing;
+        let fresh = last_listing.is_some_and(|(at, count, generation)| {
+            now.duration_since(at) < MEMBER_LIST_TTL
                 && count == view.members
                 && generation == view.generation
         });
-        if fresh && let Some(rows) = self.worker.observations.get(namespace, name) {
+        if fresh && let Some(rows) = self.state.member_lists.get(namespace, name) {
             return Ok(rows);
         }
-        let listed = self.client.members(name).await.asking("list the members")?;
-        self.memory.members_listed = Some((present, view.members, view.generation));
-        self.memory.evicted = None;
-        let named = |row: MemberRow| (names::listed_member(&row.identity, namespace, name), row);
-        Ok(Arc::new(listed.into_iter().map(named).collect()))
+        let listed = self
+            .client
+            .members(name)
+            .await
+            .admin_context("list the members")?;
+        self.group_state.last_member_listing = Some((now, view.members, view.generation));
+        self.group_state.evicted = None;
+        let keyed_by_name = |row: MemberRow| {
+            (
+                names::member_name_from_identity(&row.identity, namespace, name),
+                row,
+            )
+        };
+        Ok(Arc::new(listed.into_iter().map(keyed_by_name).collect()))
     }
 }
 
 /// Returns the annotation's rekey request, unless the status records it as handled.
-fn due_rekey(group: &GetVpnGroup) -> Option<String> {
-    let request = rekey_request(group.annotations().get(labels::REKEY_REQUESTED)?);
+fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
+    let request = truncate_rekey_request(group.annotations().get(labels::REKEY_REQUESTED)?);
     let status = group.status.as_ref();
     let handled = status.and_then(|status| status.last_handled_rekey_request.as_ref());
     (handled != Some(&request)).then_some(request)
@@ -325,14 +346,14 @@ fn due_rekey(group: &GetVpnGroup) -> Option<String> {
 
 /// Deletes groups that no longer have a GetVpnGroup from the key servers and from `observed`. A
 /// group whose resource fails validation is kept.
-pub(super) async fn remove_foreign_groups(
-    worker: &Worker,
+pub(super) async fn remove_stale_groups(
+    state: &ControllerState,
     namespace: &str,
     host: &str,
-    dialled: &Dialled,
-    observed: &mut Observed,
+    admin_client: &KeyServerClient,
+    observed: &mut ObservedKeyServers,
 ) {
-    let Some((ordinal, client)) = dialled.primary(observed) else {
+    let Some((ordinal, client)) = admin_client.primary(observed) else {
         return;
     };
     let Some(server) = observed.servers.get_mut(&ordinal) else {
@@ -342,8 +363,8 @@ pub(super) async fn remove_foreign_groups(
     for group in &server.groups {
         // Read the cache again, because the group may have been created after this reconcile
         // started.
-        let object = worker.context.stores.groups.get(namespace, &group.name);
-        if object.is_some_and(|object| asks_for(&object, host, group.group_id)) {
+        let object = state.context.cache.groups.get(namespace, &group.name);
+        if object.is_some_and(|object| defines_group(&object, host, group.group_id)) {
             continue;
         }
         match client.delete_group(&group.name).await {
@@ -363,7 +384,7 @@ pub(super) async fn remove_foreign_groups(
 ///
 /// The group ID of a resource is immutable. A different ID therefore belongs to a deleted resource
 /// whose state survived on retained volumes.
-fn asks_for(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
+fn defines_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()
         && u32::try_from(object.spec.group_id) == Ok(group_id)
@@ -378,13 +399,13 @@ mod tests {
     use crate::fixtures::group;
 
     #[test]
-    fn a_group_that_is_made_again_with_another_number_does_not_ask_for_the_earlier_one() {
+    fn recreated_group_with_new_id_does_not_match_old_group() {
         let host = group("host", &json!({ "groupID": 1, "keyServers": {} }));
-        assert!(asks_for(&host, "host", 1));
-        assert!(!asks_for(&host, "host", 2));
+        assert!(defines_group(&host, "host", 1));
+        assert!(!defines_group(&host, "host", 2));
         let from = json!({ "groupRef": { "name": "host" } });
         let guest = group("guest", &json!({ "groupID": 2, "keyServersFrom": from }));
-        assert!(asks_for(&guest, "host", 2));
-        assert!(!asks_for(&guest, "other", 2));
+        assert!(defines_group(&guest, "host", 2));
+        assert!(!defines_group(&guest, "other", 2));
     }
 }

@@ -2,27 +2,27 @@
 
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::Secret;
-use operator_core::key_server::admission::faults;
+use operator_core::key_server::admission::find_violations;
 use operator_core::key_server::build::secrets::TLS_CERTIFICATE;
-use operator_core::key_server::inputs::{Certificate, Inputs};
+use operator_core::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
 use zeroize::Zeroizing;
 
-use crate::ca::present;
-use crate::controllers::shared_state::Worker;
+use crate::ca::inspect_certificate;
+use crate::controllers::shared_state::ControllerState;
 use crate::error::Error;
 use crate::kube_requests;
 
 /// An error from reconciling a group's key servers.
-pub(super) enum Fault {
+pub(super) enum KeyServerSetError {
     /// The group's spec is invalid or violates the admission policy.
     Rejected(operator_core::group::Rejection),
     /// An operation, such as an API request, failed.
-    Error(Error),
+    Failed(Error),
 }
 
-impl From<Error> for Fault {
+impl From<Error> for KeyServerSetError {
     fn from(error: Error) -> Self {
-        Self::Error(error)
+        Self::Failed(error)
     }
 }
 
@@ -31,43 +31,45 @@ impl From<Error> for Fault {
 /// If groups are restricted, fails with the first violation. Otherwise, as in older installations,
 /// returns the violations as warnings: pairs of object name and message.
 pub(super) async fn validate(
-    worker: &Worker,
+    state: &ControllerState,
     host: &GetVpnGroup,
-    inputs: &Inputs,
-) -> Result<Vec<(String, String)>, Fault> {
+    inputs: &KeyServerInputs,
+) -> Result<Vec<(String, String)>, KeyServerSetError> {
     let names = match &inputs.certificate {
-        Some(Certificate::Secret(secret)) => certified(worker, &inputs.namespace, secret).await?,
-        Some(Certificate::Internal) | None => None,
+        Some(IkeCertificateSource::Secret(secret)) => {
+            certificate_dns_names(state, &inputs.namespace, secret).await?
+        }
+        Some(IkeCertificateSource::Internal) | None => None,
     };
-    let admission = &worker.admission;
-    let own = &worker.defaults.image;
-    let found = faults(host, inputs, admission, own, names.as_deref());
+    let admission = &state.admission;
+    let default_image = &state.defaults.image;
+    let violations = find_violations(host, inputs, admission, default_image, names.as_deref());
     if admission.is_restricted
-        && let Some(first) = found.first()
+        && let Some(first) = violations.first()
     {
-        return Err(Fault::Rejected(first.clone()));
+        return Err(KeyServerSetError::Rejected(first.clone()));
     }
-    let remarks = found.into_iter();
-    Ok(remarks
-        .map(|fault| (fault.name.clone(), fault.fault()))
+    let warnings = violations.into_iter();
+    Ok(warnings
+        .map(|violation| (violation.name.clone(), violation.field_message()))
         .collect())
 }
 
 /// Returns the DNS names of the certificate in a user-provided Secret, or `None` if the Secret or
 /// the certificate is missing.
-async fn certified(
-    worker: &Worker,
+async fn certificate_dns_names(
+    state: &ControllerState,
     namespace: &str,
     name: &str,
-) -> Result<Option<Vec<String>>, Fault> {
+) -> Result<Option<Vec<String>>, KeyServerSetError> {
     let found: Option<Secret> =
-        kube_requests::read(&worker.context.client, "Secret", namespace, name).await?;
+        kube_requests::read(&state.context.client, "Secret", namespace, name).await?;
     let mut names = None;
     for (entry, value) in found.and_then(|found| found.data).unwrap_or_default() {
         let value = Zeroizing::new(value.0);
         if entry == TLS_CERTIFICATE {
             let pem = String::from_utf8_lossy(&value);
-            names = present(&pem, "").map(|certificate| certificate.dns_names);
+            names = inspect_certificate(&pem, "").map(|certificate| certificate.dns_names);
         }
     }
     Ok(names)

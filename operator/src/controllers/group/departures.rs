@@ -10,38 +10,47 @@ use crds::admin::request::DepartedRequest;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use operator_core::group_member::departures::without_pod;
-use operator_core::group_member::pods::{has_departed, has_ended};
+use operator_core::group_member::departures::find_orphaned_members;
+use operator_core::group_member::pods::{is_finished, is_former_member};
 use operator_core::sharing::{namespace_of_member, was_shared};
 
-use super::admin_sync::Primary;
-use crate::controllers::shared_state::Worker;
-use crate::member_lists::Rows;
+use super::admin_sync::PrimarySession;
+use crate::controllers::shared_state::ControllerState;
+use crate::member_lists::MemberRows;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
 /// the next reconcile.
-const MOST_AT_ONCE: usize = 100;
+const MAX_POD_LOOKUPS: usize = 100;
 
-impl Primary<'_> {
+impl PrimarySession<'_> {
     /// Reports members whose pods are gone to the key servers, and returns `rows` without them.
     /// Failures are retried in the next reconcile.
-    pub(super) async fn report_departures(&mut self, rows: Arc<Rows>) -> Arc<Rows> {
+    pub(super) async fn report_departures(&mut self, rows: Arc<MemberRows>) -> Arc<MemberRows> {
         let (namespace, group) = (self.namespace, self.name);
         let mut namespaces = BTreeSet::from([namespace]);
         if was_shared(self.group) {
-            let of_members = rows.keys().filter_map(|name| namespace_of_member(name));
-            namespaces.extend(of_members.filter(|it| self.worker.context.stores.knows(it)));
+            let member_namespaces = rows.keys().filter_map(|name| namespace_of_member(name));
+            namespaces.extend(
+                member_namespaces.filter(|it| self.state.context.cache.is_namespace_synced(it)),
+            );
         }
         let mut registration_ids = Vec::new();
         for namespace in namespaces {
-            registration_ids
-                .extend(departed(self.worker, namespace, &rows, &self.memory.pods).await);
+            registration_ids.extend(
+                find_departed(
+                    self.state,
+                    namespace,
+                    &rows,
+                    &self.group_state.pod_identities,
+                )
+                .await,
+            );
         }
         if registration_ids.is_empty() {
             return rows;
         }
         let request = DepartedRequest { registration_ids };
-        if let Err(error) = self.client.departed(group, &request).await {
+        if let Err(error) = self.client.report_departed(group, &request).await {
             tracing::warn!(
                 namespace,
                 group,
@@ -59,36 +68,36 @@ impl Primary<'_> {
         );
         // Invalidate the cached member list, because a new pod with the same name may have
         // registered since it was fetched.
-        self.memory.members_listed = None;
-        let mut others = Arc::unwrap_or_clone(rows);
-        others.retain(|_, row| !registration_ids.contains(&row.registration_id));
-        Arc::new(others)
+        self.group_state.last_member_listing = None;
+        let mut remaining = Arc::unwrap_or_clone(rows);
+        remaining.retain(|_, row| !registration_ids.contains(&row.registration_id));
+        Arc::new(remaining)
     }
 }
 
 /// Returns the registration IDs of members whose pods are gone.
-async fn departed(
-    worker: &Worker,
+async fn find_departed(
+    state: &ControllerState,
     namespace: &str,
-    rows: &Rows,
+    rows: &MemberRows,
     seen: &BTreeSet<String>,
 ) -> Vec<String> {
-    let stores = &worker.context.stores;
+    let cache = &state.context.cache;
     let seen = |name: &str| seen.contains(&crds::pod::identity(name, namespace));
-    let missed = without_pod(rows, namespace, seen, |name| {
-        let pod = stores.pods.get(namespace, name);
-        let member = stores.members.get(namespace, name);
-        pod.is_some_and(|pod| !has_ended(&pod))
+    let candidates = find_orphaned_members(rows, namespace, seen, |name| {
+        let pod = cache.pods.get(namespace, name);
+        let member = cache.members.get(namespace, name);
+        pod.is_some_and(|pod| !is_finished(&pod))
             || member.is_some_and(|member| member.spec.pod_selector.is_none())
     });
     // Confirm with the API server that each pod is gone, because the watch cache may not have a new
     // pod yet.
-    let pods: &Api<Pod> = &Api::namespaced(worker.context.client.clone(), namespace);
-    let missed = missed.into_iter().take(MOST_AT_ONCE);
-    let questions = missed.map(|(name, row)| async move {
+    let pods: &Api<Pod> = &Api::namespaced(state.context.client.clone(), namespace);
+    let candidates = candidates.into_iter().take(MAX_POD_LOOKUPS);
+    let lookups = candidates.map(|(name, row)| async move {
         match pods.get_opt(name).await {
             Ok(pod) => {
-                let gone = pod.is_none_or(|pod| has_departed(&pod));
+                let gone = pod.is_none_or(|pod| is_former_member(&pod));
                 gone.then(|| row.registration_id.clone())
             }
             Err(error) => {
@@ -97,5 +106,5 @@ async fn departed(
             }
         }
     });
-    join_all(questions).await.into_iter().flatten().collect()
+    join_all(lookups).await.into_iter().flatten().collect()
 }

@@ -7,47 +7,53 @@ use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
-use super::admin_sync::Primary;
-use crate::error::{Asking as _, Error};
+use super::admin_sync::PrimarySession;
+use crate::error::{AdminContext as _, Error};
 
 /// Limits on the evicted identities stored in the status: their number, and the length of each in
 /// bytes.
-const MOST: usize = 1_000;
-const LONGEST: usize = 1_024;
+const MAX_EVICTED_IDENTITIES: usize = 1_000;
+const MAX_IDENTITY_LEN: usize = 1_024;
 
 /// Returns whether the key servers may have lost evictions listed in `recorded`. If not, an
 /// identity that they no longer list was readmitted.
-fn may_be_lost(known: &EvictedStatus, formation: &str, view: &GroupStatus) -> bool {
-    known.formation != formation
-        || known
+fn may_have_lost_evictions(
+    recorded: &EvictedStatus,
+    cluster_id: &str,
+    group_status: &GroupStatus,
+) -> bool {
+    recorded.formation != cluster_id
+        || recorded
             .epoch
-            .is_some_and(|epoch| Ok(epoch) != i64::try_from(view.epoch))
-        || known.key_generation > i64::try_from(view.generation).ok()
+            .is_some_and(|epoch| Ok(epoch) != i64::try_from(group_status.epoch))
+        || recorded.key_generation > i64::try_from(group_status.generation).ok()
 }
 
-impl Primary<'_> {
+impl PrimarySession<'_> {
     /// Reapplies the evictions recorded in the status if the key servers may have lost their state.
     /// `cluster_id` identifies their current Raft cluster.
     pub(super) async fn restore_evictions(
         &self,
-        formation: Option<&str>,
-        view: &GroupStatus,
+        cluster_id: Option<&str>,
+        group_status: &GroupStatus,
     ) -> Result<(), Error> {
         let status = self.group.status.as_ref();
-        let known = status.and_then(|it| it.evicted.as_ref());
-        let (Some(known), Some(formation)) = (known, formation) else {
+        let recorded = status.and_then(|it| it.evicted.as_ref());
+        let (Some(recorded), Some(cluster_id)) = (recorded, cluster_id) else {
             return Ok(());
         };
-        if !may_be_lost(known, formation, view) || known.identities.is_empty() {
+        if !may_have_lost_evictions(recorded, cluster_id, group_status)
+            || recorded.identities.is_empty()
+        {
             return Ok(());
         }
-        for member in known.identities.iter().cloned() {
+        for member in recorded.identities.iter().cloned() {
             let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
-            evicted.asking("restore evictions")?;
+            evicted.admin_context("restore evictions")?;
         }
         tracing::info!(
             group = self.name,
-            members = known.identities.len(),
+            members = recorded.identities.len(),
             "the key servers may have lost their state; reapplied the recorded evictions"
         );
         Ok(())
@@ -55,35 +61,35 @@ impl Primary<'_> {
 
     /// Returns the identities currently evicted in the Raft cluster `cluster_id`, or `None` if the
     /// key server version cannot list them.
-    pub(super) async fn evicted(
+    pub(super) async fn list_evicted(
         &mut self,
-        formation: Option<String>,
-        view: &GroupStatus,
+        cluster_id: Option<String>,
+        group_status: &GroupStatus,
     ) -> Result<Option<EvictedStatus>, Error> {
-        let Some(formation) = formation else {
+        let Some(cluster_id) = cluster_id else {
             return Ok(None);
         };
-        if let Some(known) = self.memory.evicted.as_ref()
-            && !may_be_lost(known, &formation, view)
+        if let Some(recorded) = self.group_state.evicted.as_ref()
+            && !may_have_lost_evictions(recorded, &cluster_id, group_status)
         {
-            return Ok(self.memory.evicted.clone());
+            return Ok(self.group_state.evicted.clone());
         }
         let listed = match self.client.evicted(self.name).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::BadRequest => {
                 return Ok(None);
             }
-            other => other.asking("list evicted members")?,
+            other => other.admin_context("list evicted members")?,
         };
         let identities = listed.into_iter().map(|identity| identity.exact);
-        self.memory.evicted = Some(EvictedStatus {
-            formation,
-            epoch: i64::try_from(view.epoch).ok(),
-            key_generation: i64::try_from(view.generation).ok(),
+        self.group_state.evicted = Some(EvictedStatus {
+            formation: cluster_id,
+            epoch: i64::try_from(group_status.epoch).ok(),
+            key_generation: i64::try_from(group_status.generation).ok(),
             identities: identities
-                .filter(|identity| identity.len() <= LONGEST)
-                .take(MOST)
+                .filter(|identity| identity.len() <= MAX_IDENTITY_LEN)
+                .take(MAX_EVICTED_IDENTITIES)
                 .collect(),
         });
-        Ok(self.memory.evicted.clone())
+        Ok(self.group_state.evicted.clone())
     }
 }

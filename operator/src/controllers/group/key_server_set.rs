@@ -9,179 +9,202 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
-use operator_core::key_server::build::{self, objects, with_claims_of, with_replicas};
-use operator_core::key_server::inputs::Inputs;
-use operator_core::key_server::observed::Observed;
-use operator_core::key_server::ownership::{Foreign, is_claim_of};
-use operator_core::key_server::rollout::{Goal, Plan, Step, Waiting, plan};
-use operator_core::key_server::status::was_formed;
+use operator_core::key_server::build::{self, objects, with_existing_claims, with_replicas};
+use operator_core::key_server::inputs::KeyServerInputs;
+use operator_core::key_server::observed::ObservedKeyServers;
+use operator_core::key_server::ownership::{ConflictingObject, is_key_server_claim};
+use operator_core::key_server::rollout::{RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan};
+use operator_core::key_server::status::was_bootstrapped;
 use operator_core::key_server::storage::{self, StorageStep};
 use operator_core::names;
 use serde_json::json;
 
-use super::admission::{self, Fault};
-use crate::apply::aside;
-use crate::controllers::shared_state::{Memory, Worker};
-use crate::error::{Asking as _, Doing as _, Error, GROW};
+use super::admission::{self, KeyServerSetError};
+use crate::apply::collect_conflicts;
+use crate::controllers::shared_state::{CachedGroupState, ControllerState};
+use crate::error::{AdminContext as _, ApiContext as _, EXPAND_CLAIM_PREFIX, Error};
 use crate::fetch;
-use crate::key_server_client::Dialled;
+use crate::key_server_client::KeyServerClient;
 use crate::kube_requests;
 use crate::metrics::StepLabel;
 
 /// Interval for rechecking the key servers' Secrets when their inputs have not changed.
-const SECRETS: Duration = Duration::from_secs(300);
+const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval for rechecking Secrets while a key server is not ready, since its pod may be waiting
 /// for a deleted Secret.
-const SECRETS_AWAITED: Duration = Duration::from_secs(5);
+const UNREADY_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a primary after which the key servers are assumed to be unable to elect one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The observed state of a group's key servers and the progress of their rollout.
 #[derive(Default)]
-pub(super) struct SetState {
-    pub(super) observed: Observed,
+pub(super) struct KeyServerSetState {
+    pub(super) observed: ObservedKeyServers,
     /// Admin API client; `None` until the group's CAs exist.
-    pub(super) dialled: Option<Dialled>,
+    pub(super) client: Option<KeyServerClient>,
     /// The current rollout step; `None` if the key servers belong to another group.
-    pub(super) step: Option<Step>,
+    pub(super) step: Option<RolloutStep>,
     /// Names of the PVCs whose volumes are still being expanded.
-    pub(super) growing: Vec<String>,
+    pub(super) expanding_claims: Vec<String>,
     /// Tolerated violations of the admission policy, as pairs of object name and message.
-    pub(super) remarks: Vec<(String, String)>,
+    pub(super) admission_warnings: Vec<(String, String)>,
 }
 
 /// Reads the state of the key servers of `host` into `set_state`. Partial results remain there on
 /// error.
 pub(super) async fn observe(
-    worker: &Worker,
+    state: &ControllerState,
     namespace: &str,
     host: &str,
-    state: &mut SetState,
+    set_state: &mut KeyServerSetState,
 ) -> Result<(), Error> {
-    state.observed = fetch::observed(&worker.context.stores, namespace, host);
-    let dialled = worker.key_servers.of(namespace, host).await?;
-    state.observed.servers = dialled.statuses(&state.observed.pods).await;
-    state.dialled = Some(dialled);
+    set_state.observed = fetch::cached_key_servers(&state.context.cache, namespace, host);
+    let admin_client = state.key_servers.for_group(namespace, host).await?;
+    set_state.observed.servers = admin_client.fetch_statuses(&set_state.observed.pods).await;
+    set_state.client = Some(admin_client);
     Ok(())
 }
 
 /// Performs one rollout step on the key servers of `host`, which `guests` share. The observed state
 /// remains in `set_state` on error.
 pub(super) async fn reconcile(
-    worker: &Worker,
+    state: &ControllerState,
     host: &GetVpnGroup,
     guests: &[&GetVpnGroup],
     paused: bool,
-    state: &mut SetState,
-    memory: &mut Memory,
-) -> Result<(), Fault> {
+    set_state: &mut KeyServerSetState,
+    group_state: &mut CachedGroupState,
+) -> Result<(), KeyServerSetError> {
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
     // Observe first, so that running key servers appear in the status and receive their policy even
     // if a later step fails.
-    let seen = observe(worker, &namespace, &group, state).await;
-    let inputs = Inputs::new(host, guests, &worker.defaults).map_err(Fault::Rejected)?;
+    let observe_result = observe(state, &namespace, &group, set_state).await;
+    let inputs =
+        KeyServerInputs::new(host, guests, &state.defaults).map_err(KeyServerSetError::Rejected)?;
     if paused {
-        return seen.map_err(Fault::Error);
+        return observe_result.map_err(KeyServerSetError::Failed);
     }
-    state.remarks = admission::validate(worker, host, &inputs).await?;
-    let calm = state.observed.ready() >= inputs.replicas;
-    let period = if calm { SECRETS } else { SECRETS_AWAITED };
-    let mut foreign = secrets(worker, &inputs, &state.observed, period, memory).await?;
+    set_state.admission_warnings = admission::validate(state, host, &inputs).await?;
+    let all_ready = set_state.observed.ready_count() >= inputs.replicas;
+    let check_interval = if all_ready {
+        SECRET_CHECK_INTERVAL
+    } else {
+        UNREADY_SECRET_CHECK_INTERVAL
+    };
+    let mut conflicts = reconcile_secrets(
+        state,
+        &inputs,
+        &set_state.observed,
+        check_interval,
+        group_state,
+    )
+    .await?;
     let objects = objects(&inputs);
-    apply_owned(worker, &objects, &mut foreign).await?;
-    if seen.is_err() {
+    apply_owned(state, &objects, &mut conflicts).await?;
+    if observe_result.is_err() {
         // Observe again, because the CAs of a new group were only just created.
-        observe(worker, &namespace, &group, state).await?;
+        observe(state, &namespace, &group, set_state).await?;
     }
-    if !foreign.iter().all(Foreign::is_dispensable) {
+    if !conflicts.iter().all(ConflictingObject::is_optional) {
         // Stop before the StatefulSet, because a new pod would use a third-party object. Running
         // key servers are unaffected.
-        return Err(Error::Foreign(foreign).into());
+        return Err(Error::NameConflict(conflicts).into());
     }
-    let mut goal = goal(host, &inputs, &state.observed, memory);
-    goal.kept = kept(worker, host, &goal, &state.observed).await?;
-    let mut next = plan(&group, &goal, &state.observed);
-    if changes(&next.step) {
+    let mut goal = rollout_goal(host, &inputs, &set_state.observed, group_state);
+    goal.retained_replicas =
+        count_retained_volumes(state, host, &goal, &set_state.observed).await?;
+    let mut next = plan(&group, &goal, &set_state.observed);
+    if is_disruptive(&next.step) {
         // Plan again from live data, so that a stale cache never causes a key server to be removed.
-        let mut fresh = fetch::observed_now(&worker.context.client, &namespace, &group).await?;
-        if let Some(dialled) = &state.dialled {
-            fresh.servers = dialled.statuses(&fresh.pods).await;
+        let mut fresh = fetch::live_key_servers(&state.context.client, &namespace, &group).await?;
+        if let Some(admin_client) = &set_state.client {
+            fresh.servers = admin_client.fetch_statuses(&fresh.pods).await;
         }
-        state.observed = fresh;
-        goal.kept = kept(worker, host, &goal, &state.observed).await?;
-        next = plan(&group, &goal, &state.observed);
+        set_state.observed = fresh;
+        goal.retained_replicas =
+            count_retained_volumes(state, host, &goal, &set_state.observed).await?;
+        next = plan(&group, &goal, &set_state.observed);
     }
-    state.step = Some(next.step.clone());
-    let grown = match volumes(&worker.context.client, &inputs, state, memory).await? {
-        StorageStep::Rest | StorageStep::Wait => Ok(()),
-        StorageStep::Grow(claims) => grow(worker, &inputs, &claims).await,
-        StorageStep::Recreate if next.replicas == inputs.replicas => {
-            state.step = Some(Step::Wait(Waiting::StatefulSet));
-            let set = state.observed.set.as_ref();
-            let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
-            return recreate(worker, &inputs, uid).await.map_err(Fault::Error);
-        }
-        // Defer recreation during a scale-down. A new StatefulSet would stop all surplus key
-        // servers at once instead of one by one.
-        StorageStep::Recreate => Ok(()),
-    };
-    let applied = stateful_set(worker, &inputs, objects.stateful_set, &next).await;
-    aside(&mut foreign, applied)?;
-    execute_step(worker, &inputs, state, &next.step).await?;
+    set_state.step = Some(next.step.clone());
+    let expand_result =
+        match plan_storage_step(&state.context.client, &inputs, set_state, group_state).await? {
+            StorageStep::Done | StorageStep::Wait => Ok(()),
+            StorageStep::Expand(claims) => expand_volumes(state, &inputs, &claims).await,
+            StorageStep::Recreate if next.replicas == inputs.replicas => {
+                set_state.step = Some(RolloutStep::Wait(WaitReason::StatefulSet));
+                let set = set_state.observed.set.as_ref();
+                let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
+                return orphan_delete_stateful_set(state, &inputs, uid)
+                    .await
+                    .map_err(KeyServerSetError::Failed);
+            }
+            // Defer recreation during a scale-down. A new StatefulSet would stop all surplus key
+            // servers at once instead of one by one.
+            StorageStep::Recreate => Ok(()),
+        };
+    let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
+    collect_conflicts(&mut conflicts, applied)?;
+    execute_step(state, &inputs, set_state, &next.step).await?;
     // Return a volume expansion error only now, so that it does not block the other steps.
-    grown?;
-    if foreign.is_empty() {
+    expand_result?;
+    if conflicts.is_empty() {
         Ok(())
     } else {
-        Err(Error::Foreign(foreign).into())
+        Err(Error::NameConflict(conflicts).into())
     }
 }
 
 /// Reconciles the key servers' Secrets if their inputs changed or `check_interval` has elapsed.
 /// Returns the third-party Secrets with conflicting names.
-async fn secrets(
-    worker: &Worker,
-    inputs: &Inputs,
-    observed: &Observed,
-    period: Duration,
-    memory: &mut Memory,
-) -> Result<Vec<Foreign>, Error> {
-    let present = runtime::clock::now();
+async fn reconcile_secrets(
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    observed: &ObservedKeyServers,
+    check_interval: Duration,
+    group_state: &mut CachedGroupState,
+) -> Result<Vec<ConflictingObject>, Error> {
+    let now = runtime::clock::now();
     // Track the version of the pre-shared key Secret. Users edit it without changing the group, and
     // new pods use the new key immediately.
-    let keys = match &inputs.pre_shared_keys {
-        Some(name) => worker.secrets.version(&inputs.namespace, name).await?,
+    let psk_version = match &inputs.pre_shared_keys {
+        Some(name) => {
+            state
+                .secrets
+                .resource_version(&inputs.namespace, name)
+                .await?
+        }
         None => None,
     };
-    let know_readers = observed.know_readers();
-    let wanted = fingerprint::of(&format!("{inputs:?} {keys:?} {know_readers}"));
-    let fresh = memory
-        .secrets_checked
-        .is_some_and(|checked| present.duration_since(checked) < period);
-    if fresh && memory.secrets_for == wanted {
+    let supports_readers = observed.all_support_readers();
+    let inputs_fingerprint =
+        fingerprint::hash_hex(&format!("{inputs:?} {psk_version:?} {supports_readers}"));
+    let fresh = group_state
+        .secrets_checked_at
+        .is_some_and(|checked| now.duration_since(checked) < check_interval);
+    if fresh && group_state.secrets_fingerprint == inputs_fingerprint {
         return Ok(Vec::new());
     }
-    let foreign = worker.secrets.ensure(inputs, know_readers).await?;
+    let conflicts = state.secrets.ensure(inputs, supports_readers).await?;
     // After a name conflict, recheck on every reconcile, because no watch event signals that it was
     // resolved.
-    memory.secrets_checked = foreign.is_empty().then_some(present);
-    memory.secrets_for = wanted;
-    Ok(foreign)
+    group_state.secrets_checked_at = conflicts.is_empty().then_some(now);
+    group_state.secrets_fingerprint = inputs_fingerprint;
+    Ok(conflicts)
 }
 
 /// Applies the key servers' supporting objects, but not the StatefulSet. Name conflicts are
 /// appended to `conflicts`.
 async fn apply_owned(
-    worker: &Worker,
-    objects: &build::Objects,
-    foreign: &mut Vec<Foreign>,
+    state: &ControllerState,
+    objects: &build::KeyServerObjects,
+    conflicts: &mut Vec<ConflictingObject>,
 ) -> Result<(), Error> {
-    let owned = &worker.context.stores.owned;
+    let owned = &state.context.cache.owned;
     macro_rules! ensure {
         ($object:expr, $store:expr) => {
-            aside(
-                foreign,
-                worker.applier.ensure_watched(&$object, &$store).await,
+            collect_conflicts(
+                conflicts,
+                state.applier.ensure_watched(&$object, &$store).await,
             )?
         };
     }
@@ -194,96 +217,110 @@ async fn apply_owned(
     Ok(())
 }
 
-fn goal(host: &GetVpnGroup, inputs: &Inputs, observed: &Observed, memory: &mut Memory) -> Goal {
-    let present = runtime::clock::now();
+fn rollout_goal(
+    host: &GetVpnGroup,
+    inputs: &KeyServerInputs,
+    observed: &ObservedKeyServers,
+    group_state: &mut CachedGroupState,
+) -> RolloutGoal {
+    let now = runtime::clock::now();
     if observed.primary().is_some() {
-        memory.leaderless_since = None;
+        group_state.leaderless_since = None;
     } else {
-        memory.leaderless_since.get_or_insert(present);
+        group_state.leaderless_since.get_or_insert(now);
     }
-    Goal {
+    RolloutGoal {
         replicas: inputs.replicas,
         template_hash: build::template_hash(inputs),
-        formed: host.status.as_ref().is_some_and(was_formed),
-        kept: 0,
-        leaderless: memory
+        bootstrapped: host.status.as_ref().is_some_and(was_bootstrapped),
+        retained_replicas: 0,
+        leaderless: group_state
             .leaderless_since
-            .is_some_and(|since| present.duration_since(since) >= PATIENCE),
+            .is_some_and(|since| now.duration_since(since) >= LEADERLESS_TIMEOUT),
     }
 }
 
-/// Computes [`Goal::kept`] from the existing PVCs. The PVCs are read only if the cluster may shrink
-/// and they are the only record of how many Raft voters it had.
-async fn kept(
-    worker: &Worker,
+/// Computes [`RolloutGoal::count_retained_volumes`] from the existing PVCs. The PVCs are read only
+/// if the cluster may shrink and they are the only record of how many Raft voters it had.
+async fn count_retained_volumes(
+    state: &ControllerState,
     host: &GetVpnGroup,
-    goal: &Goal,
-    observed: &Observed,
+    goal: &RolloutGoal,
+    observed: &ObservedKeyServers,
 ) -> Result<usize, Error> {
-    let made_before = match &observed.set {
-        Some(set) if goal.formed || set.replicas <= goal.replicas => return Ok(0),
-        None if goal.formed => None,
+    let created_before = match &observed.set {
+        Some(set) if goal.bootstrapped || set.replicas <= goal.replicas => return Ok(0),
+        None if goal.bootstrapped => None,
         // Count only volumes left by an earlier group with the same name. This group's own volumes
         // have no state yet.
         _ => host.creation_timestamp(),
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
-    let client = &worker.context.client;
-    fetch::kept_volumes(client, &namespace, &group, made_before.as_ref()).await
+    let client = &state.context.client;
+    fetch::retained_volume_count(client, &namespace, &group, created_before.as_ref()).await
 }
 
 /// Returns whether the step transfers leadership, or removes or replaces a key server.
-const fn changes(step: &Step) -> bool {
+const fn is_disruptive(step: &RolloutStep) -> bool {
     matches!(
         step,
-        Step::HandOver(_) | Step::Remove(_) | Step::Replace { .. }
+        RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) | RolloutStep::Replace { .. }
     )
 }
 
 /// Returns the next step of a volume resize, and records the PVCs that are still expanding in
 /// `set_state`.
-async fn volumes(
+async fn plan_storage_step(
     client: &Client,
-    inputs: &Inputs,
-    state: &mut SetState,
-    memory: &mut Memory,
+    inputs: &KeyServerInputs,
+    set_state: &mut KeyServerSetState,
+    group_state: &mut CachedGroupState,
 ) -> Result<StorageStep, Error> {
     let size = &inputs.key_servers.storage.size;
-    let Some(set) = &state.observed.set else {
-        return Ok(StorageStep::Rest);
+    let Some(set) = &set_state.observed.set else {
+        return Ok(StorageStep::Done);
     };
     // A StatefulSet with the desired size may have adopted smaller PVCs from an earlier group with
     // the same name. It never creates PVCs of another size itself. So once all PVCs match, skip the
     // check until the StatefulSet is replaced or the desired size changes.
-    let wanted = Some((set.uid.clone(), size.clone()));
-    if memory.volumes_for == wanted {
-        return Ok(StorageStep::Rest);
+    let desired = Some((set.uid.clone(), size.clone()));
+    if group_state.verified_storage == desired {
+        return Ok(StorageStep::Done);
     }
     let claims = fetch::claims(client, &inputs.namespace, &inputs.group).await?;
-    let step = storage::step(size, &claims, Some(set));
-    if step == StorageStep::Rest {
-        memory.volumes_for = wanted;
+    let step = storage::next_step(size, &claims, Some(set));
+    if step == StorageStep::Done {
+        group_state.verified_storage = desired;
     } else {
-        state.growing = storage::growing(size, &claims).map(str::to_owned).collect();
+        set_state.expanding_claims = storage::expanding_claims(size, &claims)
+            .map(str::to_owned)
+            .collect();
     }
     Ok(step)
 }
 
-async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(), Error> {
+async fn expand_volumes(
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    claims: &[String],
+) -> Result<(), Error> {
     let (namespace, size) = (&inputs.namespace, &inputs.key_servers.storage.size);
-    let api: Api<PersistentVolumeClaim> = Api::namespaced(worker.context.client.clone(), namespace);
+    let api: Api<PersistentVolumeClaim> = Api::namespaced(state.context.client.clone(), namespace);
     for name in claims {
-        let what = || format!("{GROW} {namespace}/{name} to {size}");
-        let found = api.get_metadata_opt(name).await.doing(what)?;
+        let operation = || format!("{EXPAND_CLAIM_PREFIX} {namespace}/{name} to {size}");
+        let found = api.get_metadata_opt(name).await.api_context(operation)?;
         // Check ownership again, because an unrelated PVC may have taken the name.
-        let Some(claim) = found.filter(|it| is_claim_of(&inputs.group, &it.metadata)) else {
+        let Some(claim) = found.filter(|it| is_key_server_claim(&inputs.group, &it.metadata))
+        else {
             continue;
         };
         let patch = json!({
             "metadata": { "resourceVersion": claim.metadata.resource_version },
             "spec": { "resources": { "requests": { "storage": size } } },
         });
-        kube_requests::merge(&api, name, patch).await.doing(what)?;
+        kube_requests::merge_patch(&api, name, patch)
+            .await
+            .api_context(operation)?;
         tracing::info!(namespace, claim = name, size, "expanding a volume");
     }
     Ok(())
@@ -291,83 +328,89 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
 
 /// Deletes the StatefulSet and orphans its pods. A later reconcile recreates it with larger
 /// volumes.
-async fn recreate(worker: &Worker, inputs: &Inputs, uid: String) -> Result<(), Error> {
+async fn orphan_delete_stateful_set(
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    uid: String,
+) -> Result<(), Error> {
     let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
-    let api: Api<StatefulSet> = Api::namespaced(worker.context.client.clone(), namespace);
+    let api: Api<StatefulSet> = Api::namespaced(state.context.client.clone(), namespace);
     let deleted = kube_requests::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
-    deleted.doing(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
+    deleted.api_context(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
 }
 
-async fn stateful_set(
-    worker: &Worker,
-    inputs: &Inputs,
-    mut wanted: StatefulSet,
-    next: &Plan,
+async fn apply_stateful_set(
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    mut desired: StatefulSet,
+    next: &RolloutPlan,
 ) -> Result<(), Error> {
-    let store = &worker.context.stores.sets;
-    let present = store.get(&inputs.namespace, &wanted.name_any());
-    if let Some(present) = &present {
-        if present.metadata.deletion_timestamp.is_some() {
+    let store = &state.context.cache.stateful_sets;
+    let existing = store.get(&inputs.namespace, &desired.name_any());
+    if let Some(existing) = &existing {
+        if existing.metadata.deletion_timestamp.is_some() {
             // Wait for the deletion to finish before recreating the StatefulSet.
             return Ok(());
         }
-        wanted = with_claims_of(wanted, present);
+        desired = with_existing_claims(desired, existing);
     }
-    let replicas = present
+    let replicas = existing
         .as_ref()
-        .and_then(|present| present.spec.as_ref()?.replicas);
-    let before = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
+        .and_then(|existing| existing.spec.as_ref()?.replicas);
+    let current_replicas = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
     // Check for third-party PVCs first. A new key server would use any PVC with the expected name,
     // and that PVC would be deleted with it.
-    let (client, new) = (&worker.context.client, before..next.replicas);
-    fetch::claims_are_free(client, &inputs.namespace, &inputs.group, new).await?;
-    let wanted = with_replicas(wanted, next.replicas);
-    let present = present.as_deref().map(|set| &set.metadata);
-    worker.applier.ensure(&wanted, present).await.map(drop)
+    let (client, new_ordinals) = (&state.context.client, current_replicas..next.replicas);
+    fetch::check_claim_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
+    let desired = with_replicas(desired, next.replicas);
+    let existing = existing.as_deref().map(|set| &set.metadata);
+    state.applier.ensure(&desired, existing).await.map(drop)
 }
 
 async fn execute_step(
-    worker: &Worker,
-    inputs: &Inputs,
-    state: &SetState,
-    step: &Step,
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    set_state: &KeyServerSetState,
+    step: &RolloutStep,
 ) -> Result<(), Error> {
     let label = match step {
-        Step::Rest | Step::Wait(_) => return Ok(()),
-        Step::HandOver(_) => "HandOver",
-        Step::Remove(_) => "Remove",
-        Step::Replace { .. } => "Replace",
+        RolloutStep::Done | RolloutStep::Wait(_) => return Ok(()),
+        RolloutStep::TransferLeadership(_) => "HandOver",
+        RolloutStep::Remove(_) => "Remove",
+        RolloutStep::Replace { .. } => "Replace",
     };
     let (namespace, group) = (&inputs.namespace, &inputs.group);
     tracing::info!(namespace, group, step = ?step, "rolling out key servers");
     match step {
-        Step::Rest | Step::Wait(_) => {}
-        Step::HandOver(_) | Step::Remove(_) => {
-            let dialled = state.dialled.as_ref();
-            let Some((_, client)) = dialled.and_then(|it| it.primary(&state.observed)) else {
+        RolloutStep::Done | RolloutStep::Wait(_) => {}
+        RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) => {
+            let admin_client = set_state.client.as_ref();
+            let Some((_, client)) = admin_client.and_then(|it| it.primary(&set_state.observed))
+            else {
                 return Ok(());
             };
-            if let Step::Remove(ordinal) = step {
+            if let RolloutStep::Remove(ordinal) = step {
                 let name = names::pod(group, *ordinal);
                 let removed = client.remove_peer(&name).await;
-                removed.asking(&format!("remove key server {name} from the Raft cluster"))?;
+                removed
+                    .admin_context(&format!("remove key server {name} from the Raft cluster"))?;
             } else {
                 client
                     .step_down()
                     .await
-                    .asking("transfer Raft leadership")?;
+                    .admin_context("transfer Raft leadership")?;
             }
         }
-        Step::Replace { ordinal, uid } => {
+        RolloutStep::Replace { ordinal, uid } => {
             let name = names::pod(group, *ordinal);
-            let pods: Api<Pod> = Api::namespaced(worker.context.client.clone(), namespace);
+            let pods: Api<Pod> = Api::namespaced(state.context.client.clone(), namespace);
             let deleted =
                 kube_requests::delete(&pods, &name, Some(uid.clone()), DeleteParams::default())
                     .await;
-            deleted.doing(|| format!("replace pod {namespace}/{name}"))?;
+            deleted.api_context(|| format!("replace pod {namespace}/{name}"))?;
         }
     }
-    let steps = &worker.context.metrics.steps;
+    let steps = &state.context.metrics.rollout_steps;
     steps.get_or_create(&StepLabel { step: label }).inc();
     Ok(())
 }

@@ -3,16 +3,16 @@
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::key_server::status::{Facts, status_with};
-use operator_core::migration::{Controller, networks};
+use operator_core::key_server::status::{GroupStatusInputs, status_with_conditions};
+use operator_core::migration::{MigrationPlanner, networks};
 
-use crate::cluster_cache::Stores;
-use crate::member_lists::Rows;
+use crate::cluster_cache::ClusterCache;
+use crate::member_lists::MemberRows;
 use crate::sharing;
 use crate::status::now;
 
-fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<Controller<'a>> {
-    Some(Controller {
+fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
+    Some(MigrationPlanner {
         spec: group.spec.migration.as_ref()?,
         object: &group.metadata,
         goal: networks::goal(group),
@@ -31,32 +31,32 @@ pub(super) fn current(
 
 /// Builds the group's status, advancing the migration from `current`.
 pub(super) fn status(
-    stores: &Stores,
-    facts: &Facts<'_>,
+    cache: &ClusterCache,
+    inputs: &GroupStatusInputs<'_>,
     current: Option<&MigrationStatus>,
-    rows: Option<&Rows>,
+    rows: Option<&MemberRows>,
 ) -> GetVpnGroupStatus {
-    let group = facts.group;
+    let group = inputs.group;
     let (mut migration, mut conditions) = (None, Vec::new());
-    if let Some((controller, status)) = controller(group, &facts.now).zip(current) {
-        let members = sharing::allowed_members(stores, group);
+    if let Some((controller, status)) = controller(group, &inputs.now).zip(current) {
+        let members = sharing::allowed_members(cache, group);
         let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
-        let observed = networks::Observed {
+        let observed = networks::GroupMigrationInputs {
             controller,
             status,
             group,
             members,
             registered: rows
-                .filter(|_| facts.policy_in_force == Some(true) && facts.retried.is_none()),
-            last_rekey: facts
+                .filter(|_| inputs.policy_active == Some(true) && inputs.transient_error.is_none()),
+            last_rekey: inputs
                 .key_server_view()
                 .and_then(|it| it.last_rekey.as_ref()),
         };
-        let next = migration.insert(controller.advance(status, || observed.evidence()));
+        let next = migration.insert(controller.advance(status, || observed.blockers()));
         conditions = networks::conditions(next, members);
     }
     GetVpnGroupStatus {
         migration,
-        ..status_with(facts, conditions)
+        ..status_with_conditions(inputs, conditions)
     }
 }

@@ -9,55 +9,55 @@ use crds::admin::request::{AdmitRequest, EvictRequest, EvictTogetherRequest};
 use crds::admin::status::MemberRow;
 use operator_core::sharing::namespace_of_member;
 
-use super::admin_sync::Primary;
-use crate::error::{Asking as _, Error};
-use crate::member_lists::Rows;
+use super::admin_sync::PrimarySession;
+use crate::error::{AdminContext as _, Error};
+use crate::member_lists::MemberRows;
 
-impl Primary<'_> {
+impl PrimarySession<'_> {
     /// Evicts the members outside the `admitted` namespaces and returns the remaining members.
     ///
     /// If the active policy already rejects those namespaces, the members are then removed from the
     /// eviction list. That lets the pods rejoin when their namespace is allowed again.
-    pub(super) async fn evict_withdrawn(
+    pub(super) async fn evict_disallowed_members(
         &mut self,
-        mut rows: Arc<Rows>,
+        mut rows: Arc<MemberRows>,
         admitted: &BTreeSet<String>,
-        policy_in_force: bool,
-    ) -> Result<Arc<Rows>, Error> {
-        let is_withdrawn =
+        policy_active: bool,
+    ) -> Result<Arc<MemberRows>, Error> {
+        let is_disallowed =
             |name: &str| namespace_of_member(name).is_some_and(|it| !admitted.contains(it));
-        let withdrawn = rows.iter().filter(|(name, _)| is_withdrawn(name));
-        let withdrawn: Vec<&MemberRow> = withdrawn.map(|(_, row)| row).collect();
-        if withdrawn.is_empty() {
+        let disallowed = rows.iter().filter(|(name, _)| is_disallowed(name));
+        let disallowed: Vec<&MemberRow> = disallowed.map(|(_, row)| row).collect();
+        if disallowed.is_empty() {
             return Ok(rows);
         }
-        self.memory.members_listed = None;
-        for batch in withdrawn.chunks(1 + EvictTogetherRequest::MAX_OTHERS) {
-            if policy_in_force && self.evict_together(batch).await? {
+        self.group_state.last_member_listing = None;
+        for batch in disallowed.chunks(1 + EvictTogetherRequest::MAX_OTHERS) {
+            if policy_active && self.evict_batch(batch).await? {
                 continue;
             }
             for row in batch {
                 let member = row.registration_id.clone();
                 let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
-                evicted.asking("evict a member whose namespace is not allowed")?;
-                if policy_in_force {
-                    self.admit(row).await?;
+                evicted.admin_context("evict a member whose namespace is not allowed")?;
+                if policy_active {
+                    self.readmit(row).await?;
                 }
             }
         }
         tracing::info!(
             namespace = self.namespace,
             group = self.name,
-            members = withdrawn.len(),
+            members = disallowed.len(),
             "evicted the members of namespaces that the group no longer allows"
         );
-        Arc::make_mut(&mut rows).retain(|name, _| !is_withdrawn(name));
+        Arc::make_mut(&mut rows).retain(|name, _| !is_disallowed(name));
         Ok(rows)
     }
 
     /// Evicts several members with a single rekey. Returns `false` if the key server version does
     /// not support this.
-    async fn evict_together(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
+    async fn evict_batch(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
         let Some((first, others)) = rows.split_first() else {
             return Ok(true);
         };
@@ -69,14 +69,14 @@ impl Primary<'_> {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::BadRequest => {
                 return Ok(false);
             }
-            result => result.asking("evict members whose namespace is not allowed")?,
+            result => result.admin_context("evict members whose namespace is not allowed")?,
         };
-        self.admit(first).await.map(|()| true)
+        self.readmit(first).await.map(|()| true)
     }
 
-    async fn admit(&self, row: &MemberRow) -> Result<(), Error> {
+    async fn readmit(&self, row: &MemberRow) -> Result<(), Error> {
         let member = row.identity.clone();
         let admitted = self.client.admit(self.name, &AdmitRequest { member }).await;
-        admitted.asking("remove a member from the list of evicted members")
+        admitted.admin_context("remove a member from the list of evicted members")
     }
 }

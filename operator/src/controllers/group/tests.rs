@@ -10,16 +10,16 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::cli::Arguments;
 use crate::context::Context;
-use crate::controllers::queue::Queues;
-use crate::fake_api_server::ApiServer;
+use crate::controllers::queue::WorkQueues;
+use crate::fake_api_server::FakeApiServer;
 use crate::metrics::Metrics;
 
-const GROUP: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan/getvpngroups/news";
-const CONFIG_MAP: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
-const SECRET: &str = "/api/v1/namespaces/wan/secrets/news-admin";
-const CLAIM: &str = "/api/v1/namespaces/wan/persistentvolumeclaims/state-news-ks-0";
-const ENROLMENT: &str = "/api/v1/namespaces/wan/configmaps/getvpn-enrolment";
-const STATEFUL_SET: &str = "/apis/apps/v1/namespaces/wan/statefulsets/news-ks";
+const GROUP_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan/getvpngroups/news";
+const CONFIG_MAP_PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
+const SECRET_PATH: &str = "/api/v1/namespaces/wan/secrets/news-admin";
+const CLAIM_PATH: &str = "/api/v1/namespaces/wan/persistentvolumeclaims/state-news-ks-0";
+const ENROLMENT_CONFIG_MAP_PATH: &str = "/api/v1/namespaces/wan/configmaps/getvpn-enrolment";
+const STATEFUL_SET_PATH: &str = "/apis/apps/v1/namespaces/wan/statefulsets/news-ks";
 
 fn group() -> Value {
     json!({
@@ -32,27 +32,30 @@ fn group() -> Value {
     })
 }
 
-pub(in crate::controllers) async fn worker(
-    server: &ApiServer,
+pub(in crate::controllers) async fn start_controller_state(
+    server: &FakeApiServer,
     tasks: &mut JoinSet<()>,
-) -> Arc<Worker> {
+) -> Arc<ControllerState> {
     let line = "operator --webhook disabled --watch-namespace wan";
     let arguments = Arguments::parse_from(line.split(' '));
     let (metrics, _) = Metrics::new(|_| {});
     let context = Context::start(server.client(), arguments, Health::new(), metrics, tasks);
-    tokio::time::timeout(Duration::from_secs(30), context.stores.ready())
+    tokio::time::timeout(Duration::from_secs(30), context.cache.wait_until_synced())
         .await
         .expect("listed");
-    Arc::new(Worker::new(context, Arc::new(Queues::default())))
+    Arc::new(ControllerState::new(
+        context,
+        Arc::new(WorkQueues::default()),
+    ))
 }
 
 /// Reconciles the group once. Returns the message of the `Stalled` condition if there is a name
 /// conflict.
-async fn look(server: &ApiServer, worker: &Arc<Worker>) -> Option<String> {
-    let object = server.get(GROUP).expect("the group");
+async fn reconcile_once(server: &FakeApiServer, state: &Arc<ControllerState>) -> Option<String> {
+    let object = server.get(GROUP_PATH).expect("the group");
     let object: GetVpnGroup = serde_json::from_value(object).expect("a group");
-    let outcome = reconcile(Arc::new(object), worker.clone()).await;
-    let status = server.get(GROUP).expect("the group")["status"].clone();
+    let outcome = reconcile(Arc::new(object), state.clone()).await;
+    let status = server.get(GROUP_PATH).expect("the group")["status"].clone();
     let status: GetVpnGroupStatus = serde_json::from_value(status).expect("a status");
     let stalled = find(&status.conditions, STALLED);
     assert_eq!(stalled.is_some(), outcome.is_err(), "{outcome:?}");
@@ -63,10 +66,10 @@ async fn look(server: &ApiServer, worker: &Arc<Worker>) -> Option<String> {
 }
 
 #[tokio::test]
-async fn a_group_leaves_what_is_not_its_own_alone_says_so_and_goes_on_without() {
-    let server = ApiServer::default();
-    server.put(GROUP, group());
-    let theirs: Vec<(&str, Value)> = [SECRET, CONFIG_MAP, CLAIM]
+async fn reports_name_conflicts_and_leaves_third_party_objects_untouched() {
+    let server = FakeApiServer::default();
+    server.put(GROUP_PATH, group());
+    let third_party: Vec<(&str, Value)> = [SECRET_PATH, CONFIG_MAP_PATH, CLAIM_PATH]
         .into_iter()
         .map(|path| {
             let name = path.rsplit('/').next();
@@ -75,82 +78,96 @@ async fn a_group_leaves_what_is_not_its_own_alone_says_so_and_goes_on_without() 
         })
         .collect();
     let mut tasks = JoinSet::new();
-    let worker = worker(&server, &mut tasks).await;
+    let state = start_controller_state(&server, &mut tasks).await;
 
-    let message = look(&server, &worker).await.expect("names are taken");
-    for words in ["Secret `news-admin`", "ConfigMap `news-ks`", "delete them"] {
-        assert!(message.contains(words), "{message}");
+    let message = reconcile_once(&server, &state)
+        .await
+        .expect("names are taken");
+    for expected in ["Secret `news-admin`", "ConfigMap `news-ks`", "delete them"] {
+        assert!(message.contains(expected), "{message}");
     }
-    assert!(server.get(STATEFUL_SET).is_none());
-    for (path, object) in &theirs {
+    assert!(server.get(STATEFUL_SET_PATH).is_none());
+    for (path, object) in &third_party {
         assert_eq!(server.get(path).as_ref(), Some(object));
     }
 
-    server.remove(CONFIG_MAP);
-    let message = look(&server, &worker).await.expect("names are taken");
+    server.remove(CONFIG_MAP_PATH);
+    let message = reconcile_once(&server, &state)
+        .await
+        .expect("names are taken");
     assert!(!message.contains("ConfigMap"), "{message}");
     let claim = "PersistentVolumeClaim `state-news-ks-0`";
     assert!(message.contains(claim), "{message}");
-    assert!(server.get(STATEFUL_SET).is_none());
+    assert!(server.get(STATEFUL_SET_PATH).is_none());
 
     // Key servers can start without the admin certificate Secret.
-    server.remove(CLAIM);
-    let message = look(&server, &worker).await.expect("a name is taken");
+    server.remove(CLAIM_PATH);
+    let message = reconcile_once(&server, &state)
+        .await
+        .expect("a name is taken");
     assert!(
         message.starts_with("Secret `news-admin` is there"),
         "{message}"
     );
-    assert!(server.get(STATEFUL_SET).is_some());
-    assert_eq!(server.get(SECRET).as_ref(), Some(&theirs[0].1));
+    assert!(server.get(STATEFUL_SET_PATH).is_some());
+    assert_eq!(server.get(SECRET_PATH).as_ref(), Some(&third_party[0].1));
 
-    server.remove(SECRET);
-    assert_eq!(look(&server, &worker).await, None);
-    let made = server.get(SECRET).expect("made");
-    assert_eq!(made["metadata"]["labels"][labels::GROUP], "news");
+    server.remove(SECRET_PATH);
+    assert_eq!(reconcile_once(&server, &state).await, None);
+    let created = server.get(SECRET_PATH).expect("made");
+    assert_eq!(created["metadata"]["labels"][labels::GROUP], "news");
 }
 
 #[tokio::test]
-async fn a_group_whose_pods_cannot_find_the_enrolment_endpoint_says_whose_object_is_in_the_way() {
-    let server = ApiServer::default();
-    server.put(GROUP, group());
+async fn reports_conflicting_enrolment_config_map() {
+    let server = FakeApiServer::default();
+    server.put(GROUP_PATH, group());
     let service = json!({
         "metadata": { "name": "getvpn-enrolment" },
         "spec": { "clusterIP": "10.96.0.9", "ports": [{ "port": 10251 }] },
     });
-    let theirs = server.put(ENROLMENT, json!({ "metadata": {}, "data": { "a": "b" } }));
+    let third_party = server.put(
+        ENROLMENT_CONFIG_MAP_PATH,
+        json!({ "metadata": {}, "data": { "a": "b" } }),
+    );
     let mut tasks = JoinSet::new();
-    let worker = worker(&server, &mut tasks).await;
-    let own = &worker.context.arguments.namespace;
+    let state = start_controller_state(&server, &mut tasks).await;
+    let operator_namespace = &state.context.arguments.namespace;
     server.put(
-        &format!("/api/v1/namespaces/{own}/services/getvpn-enrolment"),
+        &format!("/api/v1/namespaces/{operator_namespace}/services/getvpn-enrolment"),
         service,
     );
-    let tell = || ca_bundle::tell(&worker.context, &worker.applier, "an authority");
-    assert_eq!(tell().await.len(), 1);
-    let message = look(&server, &worker).await.expect("a name is taken");
+    let publish = || ca_bundle::publish(&state.context, &state.applier, "an authority");
+    assert_eq!(publish().await.len(), 1);
+    let message = reconcile_once(&server, &state)
+        .await
+        .expect("a name is taken");
     assert!(
         message.contains("ConfigMap `getvpn-enrolment`"),
         "{message}"
     );
-    assert_eq!(server.get(ENROLMENT), Some(theirs));
+    assert_eq!(server.get(ENROLMENT_CONFIG_MAP_PATH), Some(third_party));
 
-    server.remove(ENROLMENT);
-    assert!(tell().await.is_empty());
-    assert_eq!(look(&server, &worker).await, None);
+    server.remove(ENROLMENT_CONFIG_MAP_PATH);
+    assert!(publish().await.is_empty());
+    assert_eq!(reconcile_once(&server, &state).await, None);
 }
 
 #[tokio::test]
-async fn a_sealing_key_that_was_given_back_by_hand_is_used_and_left_as_it_is() {
-    const SEALING: &str = "/api/v1/namespaces/wan/secrets/news-ks-sealing";
+async fn uses_manually_restored_sealing_key_unchanged() {
+    const SEALING_SECRET_PATH: &str = "/api/v1/namespaces/wan/secrets/news-ks-sealing";
     let key = k8s_openapi::ByteString("0123456789abcdef".repeat(4).into_bytes());
     for (key, used) in [(json!(key), true), (json!("YQ=="), false)] {
-        let server = ApiServer::default();
-        server.put(GROUP, group());
-        let theirs = server.put(SEALING, json!({ "metadata": {}, "data": { "key": key } }));
+        let server = FakeApiServer::default();
+        server.put(GROUP_PATH, group());
+        let third_party = server.put(
+            SEALING_SECRET_PATH,
+            json!({ "metadata": {}, "data": { "key": key } }),
+        );
         let mut tasks = JoinSet::new();
-        let worker = worker(&server, &mut tasks).await;
-        assert_eq!(look(&server, &worker).await.is_none(), used);
-        assert_eq!(server.get(STATEFUL_SET).is_some(), used);
-        assert_eq!(server.get(SEALING), Some(theirs));
+        let state = start_controller_state(&server, &mut tasks).await;
+        assert_eq!(reconcile_once(&server, &state).await.is_none(), used);
+        assert_eq!(server.get(STATEFUL_SET_PATH).is_some(), used);
+        assert_eq!(server.get(SEALING_SECRET_PATH), Some(third_party));
     }
 }

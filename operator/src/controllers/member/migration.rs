@@ -7,10 +7,10 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::conditions::{Finding, STALLED};
+use operator_core::conditions::{ConditionUpdate, STALLED};
 use operator_core::group_member::pods::has_network;
 use operator_core::labels;
-use operator_core::migration::{self, Controller, pods};
+use operator_core::migration::{self, MigrationPlanner, pods};
 use operator_core::sharing::GroupKey;
 use runtime::{clock, lock};
 
@@ -20,7 +20,7 @@ use crate::status::now;
 use crate::{sharing, unwatched_pods};
 
 /// A GroupMember that its group has accepted.
-pub(super) struct Accepted<'a> {
+pub(super) struct AcceptedMember<'a> {
     pub(super) context: &'a Context,
     pub(super) member: &'a GroupMember,
     pub(super) group: &'a GetVpnGroup,
@@ -29,16 +29,16 @@ pub(super) struct Accepted<'a> {
     pub(super) pods: &'a [&'a Pod],
 }
 
-impl Accepted<'_> {
+impl AcceptedMember<'_> {
     fn has_roster(&self) -> bool {
         self.policy.rules().any(Rule::is_between_members)
     }
 
     /// Returns the next migration status. `without_member` names the selected pods that have not
     /// joined the group.
-    pub(super) async fn migration(
+    pub(super) async fn next_migration_status(
         &self,
-        unmarked: &[String],
+        without_member: &[String],
     ) -> Result<Option<MigrationStatus>, Error> {
         let Self {
             context,
@@ -58,22 +58,24 @@ impl Accepted<'_> {
             return Ok(None);
         };
         let mut not_joined = Vec::new();
-        if !unmarked.is_empty()
+        if !without_member.is_empty()
             && member
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
         {
-            let running =
-                unwatched_pods::running(&context.client, &member.namespace().unwrap_or_default())
-                    .await?;
+            let running = unwatched_pods::list_running(
+                &context.client,
+                &member.namespace().unwrap_or_default(),
+            )
+            .await?;
             not_joined.extend(
                 running
                     .into_iter()
                     .filter_map(|it| it.name)
-                    .filter(|it| unmarked.contains(it)),
+                    .filter(|it| without_member.contains(it)),
             );
         }
-        let controller = Controller {
+        let controller = MigrationPlanner {
             spec,
             object: &member.metadata,
             goal: pods::goal(group, member),
@@ -91,10 +93,10 @@ impl Accepted<'_> {
             return Ok(Some(status.clone()));
         }
         Ok(Some(controller.advance(status, || {
-            let members = sharing::allowed_members(&context.stores, group);
+            let members = sharing::allowed_members(&context.cache, group);
             let topics = lock(&context.topics);
-            let topic = topics.get(&GroupKey::of(group).to_string());
-            let observed = pods::Observed {
+            let topic = topics.get(&GroupKey::from_group(group).to_string());
+            let observed = pods::MemberMigrationInputs {
                 controller,
                 status,
                 group,
@@ -103,15 +105,20 @@ impl Accepted<'_> {
                 not_joined: &not_joined,
                 roster: &topic.map(|it| it.pods(clock::now())).unwrap_or_default(),
             };
-            observed.evidence()
+            observed.blockers()
         })))
     }
 
-    pub(super) fn conditions(&self, status: Option<&MigrationStatus>) -> Vec<Finding> {
+    pub(super) fn conditions(&self, status: Option<&MigrationStatus>) -> Vec<ConditionUpdate> {
         if self.member.spec.outsiders == Outsiders::Deny && !self.has_roster() {
             let message =
                 "`outsiders: Deny` has no effect; add a rule with `between: Members` to the group";
-            return vec![Finding::new(STALLED, true, "NoRuleBetweenMembers", message)];
+            return vec![ConditionUpdate::new(
+                STALLED,
+                true,
+                "NoRuleBetweenMembers",
+                message,
+            )];
         }
         status.map(migration::conditions).unwrap_or_default()
     }
@@ -119,7 +126,7 @@ impl Accepted<'_> {
     pub(super) fn exposure(&self) -> Option<ExposureStatus> {
         let topics = lock(&self.context.topics);
         let topic = topics
-            .get(&GroupKey::of(self.group).to_string())
+            .get(&GroupKey::from_group(self.group).to_string())
             .filter(|_| self.has_roster())?;
         let report = |pod: &Pod| topic.pod(pod.metadata.uid.as_ref()?, clock::now())?.report;
         let running = self.pods.iter().filter(|it| has_network(it));

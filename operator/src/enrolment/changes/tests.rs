@@ -10,35 +10,35 @@ fn object(namespace: Option<&str>, name: &str) -> ObjectMeta {
     }
 }
 
-fn listening(changes: &Changes, scope: Scope) -> Listeners {
-    let mut listeners = changes.listeners();
-    listeners.add(scope);
+fn subscribe_to(changes: &ChangeNotifier, scope: ChangeScope) -> ChangeSubscription {
+    let mut listeners = changes.new_subscription();
+    listeners.subscribe(scope);
     listeners
 }
 
-fn is_woken(listeners: Listeners) -> bool {
+fn is_woken(listeners: ChangeSubscription) -> bool {
     let mut receivers = listeners.receivers.values();
     receivers.any(|it| it.has_changed().expect("a sender"))
 }
 
 #[test]
-fn a_member_pod_does_not_wake_requests_that_wait_for_settings() {
-    let changes = Changes::default();
+fn member_pod_does_not_wake_settings_subscribers() {
+    let changes = ChangeNotifier::default();
     let woken = |uid: &str, role: &str| {
         let scopes = [
-            Scope::Namespace("red".into()),
-            Scope::Settings("red".into()),
-            Scope::Pod("1".into()),
-            Scope::Address([10, 0, 0, 2].into()),
+            ChangeScope::Namespace("red".into()),
+            ChangeScope::Settings("red".into()),
+            ChangeScope::Pod("1".into()),
+            ChangeScope::Address([10, 0, 0, 2].into()),
         ];
-        let listeners = scopes.map(|scope| listening(&changes, scope));
+        let listeners = scopes.map(|scope| subscribe_to(&changes, scope));
         let pod = serde_json::json!({
             "metadata": { "uid": uid, "labels": { labels::ROLE: role } },
             "status": { "podIP": format!("10.0.0.{uid}") },
         });
         let mut pod: Pod = serde_json::from_value(pod).expect("a pod");
         pod.metadata.namespace = Some("red".to_owned());
-        changes.notify(concerned(&pod.metadata), pod_scopes(&pod));
+        changes.notify(affected_namespace(&pod.metadata), pod_scopes(&pod));
         listeners.map(is_woken)
     };
     assert_eq!(woken("1", labels::MEMBER), [true, false, true, false]);
@@ -47,11 +47,12 @@ fn a_member_pod_does_not_wake_requests_that_wait_for_settings() {
 }
 
 #[test]
-fn only_those_are_woken_whom_a_change_concerns() {
-    let changes = Changes::default();
+fn change_wakes_only_affected_namespaces() {
+    let changes = ChangeNotifier::default();
     let woken = |object: &ObjectMeta| {
-        let listeners = ["red", "blue"].map(|it| listening(&changes, Scope::Settings(it.into())));
-        changes.touch(concerned(object));
+        let listeners =
+            ["red", "blue"].map(|it| subscribe_to(&changes, ChangeScope::Settings(it.into())));
+        changes.notify_settings_changed(affected_namespace(object));
         listeners.map(is_woken)
     };
     assert_eq!(woken(&object(Some("red"), "web-0")), [true, false]);
@@ -61,27 +62,27 @@ fn only_those_are_woken_whom_a_change_concerns() {
 }
 
 #[test]
-fn a_node_wakes_members_when_it_moved_and_not_when_it_says_that_it_is_there() {
-    let mut changed = node_changes();
-    let mut seen = |address: &str, heard: &str| {
+fn node_address_change_wakes_members_but_heartbeat_does_not() {
+    let mut changed = node_change_filter();
+    let mut is_relevant = |address: &str, heartbeat: &str| {
         let node = serde_json::from_value(serde_json::json!({
-            "metadata": { "name": "node-1", "resourceVersion": heard },
+            "metadata": { "name": "node-1", "resourceVersion": heartbeat },
             "status": {
                 "addresses": [{ "type": "InternalIP", "address": address }],
-                "conditions": [{ "type": "Ready", "status": "True", "lastHeartbeatTime": heard }],
+                "conditions": [{ "type": "Ready", "status": "True", "lastHeartbeatTime": heartbeat }],
             },
         }));
-        changed(&Touch::Seen(Arc::new(node.expect("a node"))))
+        changed(&WatchEvent::Applied(Arc::new(node.expect("a node"))))
     };
-    assert!(seen("192.0.2.1", "2030-01-01T00:00:00Z"));
-    assert!(!seen("192.0.2.1", "2030-01-01T00:05:00Z"));
-    assert!(seen("192.0.2.2", "2030-01-01T00:10:00Z"));
+    assert!(is_relevant("192.0.2.1", "2030-01-01T00:00:00Z"));
+    assert!(!is_relevant("192.0.2.1", "2030-01-01T00:05:00Z"));
+    assert!(is_relevant("192.0.2.2", "2030-01-01T00:10:00Z"));
 }
 
 #[test]
-fn a_pod_wakes_members_when_it_has_an_address_and_not_when_its_containers_start() {
-    let mut changed = pod_changes();
-    let mut seen = |address: &str, phase: &str, started: bool| {
+fn pod_address_change_wakes_members_but_container_start_does_not() {
+    let mut changed = pod_change_filter();
+    let mut is_relevant = |address: &str, phase: &str, started: bool| {
         let pod = serde_json::from_value(serde_json::json!({
             "metadata": { "namespace": "wan", "name": "web-0", "uid": "1" },
             "status": {
@@ -92,32 +93,32 @@ fn a_pod_wakes_members_when_it_has_an_address_and_not_when_its_containers_start(
                 }],
             },
         }));
-        changed(&Touch::Seen(Arc::new(pod.expect("a pod"))))
+        changed(&WatchEvent::Applied(Arc::new(pod.expect("a pod"))))
     };
-    assert!(seen("10.0.0.9", "Pending", false));
-    assert!(!seen("10.0.0.9", "Running", true));
-    assert!(seen("10.0.0.10", "Running", true));
-    assert!(seen("10.0.0.10", "Succeeded", false));
+    assert!(is_relevant("10.0.0.9", "Pending", false));
+    assert!(!is_relevant("10.0.0.9", "Running", true));
+    assert!(is_relevant("10.0.0.10", "Running", true));
+    assert!(is_relevant("10.0.0.10", "Succeeded", false));
 }
 
 #[test]
-fn services_are_looked_for_once_after_each_change_and_kept_while_somebody_waits() {
-    let (changes, looks) = (Changes::default(), Cell::new(0));
-    let look = || {
-        changes.services("red", || {
-            looks.set(looks.get() + 1);
+fn services_are_cached_between_changes_while_subscribed() {
+    let (changes, lookups) = (ChangeNotifier::default(), Cell::new(0));
+    let lookup = || {
+        changes.cached_services("red", || {
+            lookups.set(lookups.get() + 1);
             Vec::new()
         });
-        looks.get()
+        lookups.get()
     };
-    let waits = listening(&changes, Scope::Namespace("red".into()));
-    assert_eq!([look(), look()], [1, 1]);
-    changes.touch(Some("blue"));
-    assert_eq!(look(), 1);
-    changes.touch(Some("red"));
-    assert_eq!([look(), look()], [2, 2]);
-    drop(waits);
-    changes.touch(Some("red"));
-    assert!(changes.known().scopes.is_empty());
-    assert_eq!([look(), look()], [3, 4]);
+    let subscription = subscribe_to(&changes, ChangeScope::Namespace("red".into()));
+    assert_eq!([lookup(), lookup()], [1, 1]);
+    changes.notify_settings_changed(Some("blue"));
+    assert_eq!(lookup(), 1);
+    changes.notify_settings_changed(Some("red"));
+    assert_eq!([lookup(), lookup()], [2, 2]);
+    drop(subscription);
+    changes.notify_settings_changed(Some("red"));
+    assert!(changes.lock_state().scopes.is_empty());
+    assert_eq!([lookup(), lookup()], [3, 4]);
 }

@@ -9,29 +9,29 @@ use operator_core::services::feed_services;
 
 use crate::context::Context;
 use crate::enrolment::member_config;
-use crate::validation_cache::Judged;
+use crate::validation_cache::ValidatedNamespace;
 
 /// Incremental converter that tracks the source objects of each [`RosterPod`] and reconverts only
 /// those that changed.
 #[derive(Default)]
-pub(super) struct Reader {
-    sources: HashMap<String, (Arc<Judged>, Vec<Arc<Pod>>)>,
+pub(super) struct NamespaceReader {
+    sources: HashMap<String, (Arc<ValidatedNamespace>, Vec<Arc<Pod>>)>,
     revision: u64,
 }
 
-impl Reader {
+impl NamespaceReader {
     pub(super) fn clear(&mut self, cluster: &mut Cluster) {
         self.sources.clear();
         cluster.namespaces.clear();
     }
 
     pub(super) fn update(&mut self, context: &Context, cluster: &mut Cluster, name: String) {
-        let stores = &context.stores;
-        let judged = context.judgements.within(stores, &name);
+        let cache = &context.cache;
+        let validated = context.validations.for_namespace(cache, &name);
         let old_sources = self
             .sources
             .remove(&name)
-            .filter(|(old, _)| Arc::ptr_eq(old, &judged));
+            .filter(|(old, _)| Arc::ptr_eq(old, &validated));
         let old_pods = cluster.namespaces.remove(&name).unwrap_or_default().pods;
         let mut unchanged: HashMap<_, _> = old_sources
             .iter()
@@ -40,27 +40,35 @@ impl Reader {
             .zip(old_pods)
             .collect();
         let convert = |pod: Arc<Pod>| {
-            let known = unchanged.remove(&Arc::as_ptr(&pod));
+            let cached = unchanged.remove(&Arc::as_ptr(&pod));
             Some((
-                known
-                    .or_else(|| RosterPod::new(&pod, &judged.borrow_dependent().catalog.members))?,
+                cached.or_else(|| {
+                    RosterPod::new(&pod, &validated.borrow_dependent().catalog.members)
+                })?,
                 pod,
             ))
         };
-        let (pods, sources): (Vec<_>, Vec<_>) = stores
+        let (pods, sources): (Vec<_>, Vec<_>) = cache
             .pods
-            .within(&name)
+            .in_namespace(&name)
             .into_iter()
             .filter_map(convert)
             .unzip();
-        let (services, slices) = (stores.services.within(&name), stores.slices.within(&name));
+        let (services, slices) = (
+            cache.services.in_namespace(&name),
+            cache.endpoint_slices.in_namespace(&name),
+        );
         let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
         let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
-        let services = feed_services(&services, &slices, &member_config::services(context, &name));
+        let services = feed_services(
+            &services,
+            &slices,
+            &member_config::service_candidates(context, &name),
+        );
         if !pods.is_empty() || !services.is_empty() {
             self.revision += 1;
             let revision = Some(self.revision);
-            self.sources.insert(name.clone(), (judged, sources));
+            self.sources.insert(name.clone(), (validated, sources));
             cluster.namespaces.insert(
                 name,
                 Namespace {

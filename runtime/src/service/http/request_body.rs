@@ -8,67 +8,67 @@ use std::time::Duration;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use tokio::time::Sleep;
 
-use crate::connection_limiter::{Places, Visit};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionUsage};
 
 /// Maximum time to receive a complete request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from receiving a request body.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unfinished<E> {
+pub(super) enum BodyError<E> {
     /// The client did not send the body before the deadline.
     #[error("timed out reading the request body")]
-    Late,
+    TimedOut,
     /// The endpoint's buffer limit was reached, and this client is the largest consumer.
     #[error("concurrent request bodies exceed the server's buffer limit")]
-    TooMuch,
+    BufferFull,
     #[error(transparent)]
     Connection(E),
 }
 
 /// Guard for an in-flight request. Dropping it releases the request's share of the buffer limit.
-pub(super) struct Request {
-    places: Arc<Places>,
-    visit: Arc<Visit>,
+pub(super) struct InFlightRequest {
+    limiter: Arc<ConnectionLimiter>,
+    usage: Arc<ConnectionUsage>,
 }
 
-impl Request {
-    pub(super) fn new(places: Arc<Places>, visit: Arc<Visit>) -> Self {
-        Self { places, visit }
+impl InFlightRequest {
+    pub(super) fn new(limiter: Arc<ConnectionLimiter>, usage: Arc<ConnectionUsage>) -> Self {
+        Self { limiter, usage }
     }
 
     /// Wraps the request's body, so that received bytes are counted and the deadline is enforced.
-    pub(super) fn body<B: Body>(&self, incoming: B) -> Arriving<B> {
+    pub(super) fn limit_body<B: Body>(&self, incoming: B) -> LimitedBody<B> {
         if incoming.is_end_stream() {
-            self.visit.arrived();
+            self.usage.mark_busy();
         }
-        Arriving {
+        LimitedBody {
             incoming,
-            places: Arc::clone(&self.places),
-            visit: Arc::clone(&self.visit),
+            limiter: Arc::clone(&self.limiter),
+            usage: Arc::clone(&self.usage),
             deadline: Box::pin(tokio::time::sleep(BODY_TIMEOUT)),
         }
     }
 }
 
-impl Drop for Request {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        self.places.release(&self.visit);
-        self.visit.rests();
+        self.limiter.release_bytes(&self.usage);
+        self.usage.mark_idle();
     }
 }
 
 /// A request body with a deadline, whose bytes count against the endpoint's buffer limit.
-pub(super) struct Arriving<B> {
+pub(super) struct LimitedBody<B> {
     incoming: B,
-    places: Arc<Places>,
-    visit: Arc<Visit>,
+    limiter: Arc<ConnectionLimiter>,
+    usage: Arc<ConnectionUsage>,
     deadline: Pin<Box<Sleep>>,
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Arriving<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for LimitedBody<B> {
     type Data = Bytes;
-    type Error = Unfinished<B::Error>;
+    type Error = BodyError<B::Error>;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
@@ -76,19 +76,19 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Arriving<B> {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.incoming).poll_frame(context) else {
             ready!(self.deadline.as_mut().poll(context));
-            return Poll::Ready(Some(Err(Unfinished::Late)));
+            return Poll::Ready(Some(Err(BodyError::TimedOut)));
         };
-        let octets = match &frame {
+        let bytes = match &frame {
             Some(Ok(frame)) => frame.data_ref().map_or(0, Bytes::len),
             Some(Err(_)) | None => 0,
         };
-        if octets > 0 && !self.places.hold(&self.visit, octets) {
-            return Poll::Ready(Some(Err(Unfinished::TooMuch)));
+        if bytes > 0 && !self.limiter.reserve_bytes(&self.usage, bytes) {
+            return Poll::Ready(Some(Err(BodyError::BufferFull)));
         }
         if frame.is_none() || self.incoming.is_end_stream() {
-            self.visit.arrived();
+            self.usage.mark_busy();
         }
-        Poll::Ready(frame.map(|frame| frame.map_err(Unfinished::Connection)))
+        Poll::Ready(frame.map(|frame| frame.map_err(BodyError::Connection)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -109,9 +109,9 @@ mod tests {
     use super::*;
 
     /// A body that never yields any data.
-    struct Silent;
+    struct StalledBody;
 
-    impl Body for Silent {
+    impl Body for StalledBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -124,12 +124,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_does_not_come_is_not_waited_for_after_its_deadline() {
-        let visit = Arc::<Visit>::default();
-        let request = Request::new(Arc::new(Places::new(1, 1)), visit);
-        let mut body = request.body(Silent);
+    async fn stalled_body_times_out() {
+        let usage = Arc::<ConnectionUsage>::default();
+        let request = InFlightRequest::new(Arc::new(ConnectionLimiter::new(1, 1)), usage);
+        let mut body = request.limit_body(StalledBody);
         body.deadline = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let ended = body.collect().await.map(drop);
-        assert!(matches!(ended, Err(Unfinished::Late)), "{ended:?}");
+        let result = body.collect().await.map(drop);
+        assert!(matches!(result, Err(BodyError::TimedOut)), "{result:?}");
     }
 }

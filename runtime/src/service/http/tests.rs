@@ -9,22 +9,22 @@ use tokio::sync::Barrier;
 use super::*;
 
 /// Serves `router` on a loopback port with the given connection limit.
-async fn start(most_connections: usize, router: Router) -> SocketAddr {
-    start_with(Duration::from_secs(60), most_connections, router).await
+async fn start(max_connections: usize, router: Router) -> SocketAddr {
+    start_with_max_age(Duration::from_secs(60), max_connections, router).await
 }
 
-async fn start_with(
-    longest_connection: Duration,
-    most_connections: usize,
+async fn start_with_max_age(
+    max_connection_age: Duration,
+    max_connections: usize,
     router: Router,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
     let endpoint = Endpoint {
         name: "test",
-        most_connections,
-        longest_pause: LONGEST_PAUSE,
-        longest_connection,
+        max_connections,
+        idle_timeout: DEFAULT_IDLE_TIMEOUT,
+        max_connection_age,
     };
     let (_, shutdown) = Shutdown::manual();
     tokio::spawn(serve(
@@ -32,7 +32,7 @@ async fn start_with(
         listener,
         router,
         shutdown,
-        |stream, peer| std::future::ready(Some((stream, Caller::unproven(peer)))),
+        |stream, peer| std::future::ready(Some((stream, Caller::unauthenticated(peer)))),
     ));
     address
 }
@@ -45,15 +45,15 @@ async fn connect(host: u8, address: SocketAddr) -> TcpStream {
     socket.connect(address).await.expect("connected")
 }
 
-async fn ask(stream: &mut TcpStream) -> String {
+async fn send_get(stream: &mut TcpStream) -> String {
     let request = b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.expect("sent");
-    let mut answer = String::new();
+    let mut response = String::new();
     stream
-        .read_to_string(&mut answer)
+        .read_to_string(&mut response)
         .await
         .expect("a response");
-    answer
+    response
 }
 
 async fn is_closed(stream: &mut TcpStream) -> bool {
@@ -61,31 +61,35 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn the_host_with_the_most_silent_connections_makes_room_for_who_asks() {
+async fn evicts_from_host_with_most_idle_connections() {
     let address = start(4, Router::new().route("/", get(|| async { "ok" }))).await;
-    let mut patient = connect(2, address).await;
-    let mut silent = Vec::new();
+    let mut other_host = connect(2, address).await;
+    let mut idle = Vec::new();
     for _ in 0..3 {
-        silent.push(connect(3, address).await);
+        idle.push(connect(3, address).await);
     }
-    assert!(ask(&mut connect(4, address).await).await.ends_with("ok"));
-    assert!(is_closed(&mut silent[0]).await);
-    assert!(ask(&mut patient).await.ends_with("ok"));
-    assert!(ask(&mut silent[1]).await.ends_with("ok"));
+    assert!(
+        send_get(&mut connect(4, address).await)
+            .await
+            .ends_with("ok")
+    );
+    assert!(is_closed(&mut idle[0]).await);
+    assert!(send_get(&mut other_host).await.ends_with("ok"));
+    assert!(send_get(&mut idle[1]).await.ends_with("ok"));
 }
 
 #[tokio::test]
-async fn a_request_under_way_is_not_cut_off_for_a_new_connection() {
+async fn in_flight_request_is_not_evicted_for_new_connection() {
     let barrier = Arc::new(Barrier::new(2));
-    let held = Arc::clone(&barrier);
-    let hold = move || async move {
-        held.wait().await;
-        held.wait().await;
+    let handler_barrier = Arc::clone(&barrier);
+    let handler = move || async move {
+        handler_barrier.wait().await;
+        handler_barrier.wait().await;
         "ok"
     };
-    let address = start(1, Router::new().route("/", get(hold))).await;
+    let address = start(1, Router::new().route("/", get(handler))).await;
     let mut first = connect(2, address).await;
-    let first = tokio::spawn(async move { ask(&mut first).await });
+    let first = tokio::spawn(async move { send_get(&mut first).await });
     barrier.wait().await;
     assert!(is_closed(&mut connect(3, address).await).await);
     barrier.wait().await;
@@ -93,23 +97,23 @@ async fn a_request_under_way_is_not_cut_off_for_a_new_connection() {
 }
 
 #[tokio::test]
-async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_there_are_places() {
-    const PLACES: usize = 256;
+async fn complete_request_is_served_when_all_slots_hold_partial_requests() {
+    const MAX_CONNECTIONS: usize = 256;
     let echo = post(async |body: Bytes| body);
-    let address = start(PLACES, Router::new().route("/", echo)).await;
+    let address = start(MAX_CONNECTIONS, Router::new().route("/", echo)).await;
     let mut unfinished = Vec::new();
-    for _ in 0..PLACES {
+    for _ in 0..MAX_CONNECTIONS {
         let mut stream = connect(3, address).await;
         let part =
             b"POST / HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
         stream.write_all(part).await.expect("sent");
         // `100 Continue` confirms that the server has read the headers.
-        let mut go_on = [0; 25];
+        let mut interim_response = [0; 25];
         stream
-            .read_exact(&mut go_on)
+            .read_exact(&mut interim_response)
             .await
             .expect("an interim response");
-        assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
+        assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"{").await.expect("sent");
         unfinished.push(stream);
     }
@@ -118,9 +122,11 @@ async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_the
     let request =
         b"POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: 4\r\n\r\ngood";
     good.write_all(request).await.expect("sent");
-    let mut answer = String::new();
-    good.read_to_string(&mut answer).await.expect("a response");
-    assert!(answer.ends_with("good"), "{answer:?}");
+    let mut response = String::new();
+    good.read_to_string(&mut response)
+        .await
+        .expect("a response");
+    assert!(response.ends_with("good"), "{response:?}");
     assert!(
         is_closed(&mut unfinished[0]).await,
         "the oldest connection is evicted"
@@ -128,14 +134,14 @@ async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_the
 }
 
 #[tokio::test]
-async fn a_connection_whose_time_is_over_is_closed_after_an_answer_and_not_before() {
+async fn expired_connection_closes_only_after_response() {
     let router = Router::new().route("/", get(|| async { "ok" }));
-    let address = start_with(Duration::ZERO, 4, router).await;
+    let address = start_with_max_age(Duration::ZERO, 4, router).await;
     let mut stream = connect(2, address).await;
     let request = b"GET / HTTP/1.1\r\nhost: test\r\n\r\n";
     stream.write_all(request).await.expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("closed");
-    assert!(answer.contains("connection: close"), "{answer:?}");
-    assert!(answer.ends_with("ok"), "{answer:?}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("closed");
+    assert!(response.contains("connection: close"), "{response:?}");
+    assert!(response.ends_with("ok"), "{response:?}");
 }

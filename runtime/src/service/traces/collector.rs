@@ -17,63 +17,68 @@ use tokio::runtime::{Builder, Runtime};
 use crate::clock;
 
 /// Total timeout for connecting and receiving the response.
-const ANSWER: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size in bytes. A response contains at most the number of rejected spans and a
 /// reason.
-const LARGEST: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Minimum interval between warnings about export failures, since a collector may be down for a
 /// long time.
-const TELL_EVERY: Duration = Duration::from_secs(600);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// An OTLP HTTP client that logs when exports start failing and when they recover.
 #[derive(Debug, Default)]
-pub(super) struct Collector {
-    line: OnceLock<Result<Line, String>>,
+pub(super) struct CollectorClient {
+    transport: OnceLock<Result<BlockingTransport, String>>,
     /// Time of the last warning about a failed export; `None` while exports succeed.
-    told: Mutex<Option<Instant>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 /// An HTTP client with its own tokio runtime, because the exporter thread has none.
 #[derive(Debug)]
-struct Line {
+struct BlockingTransport {
     executor: Runtime,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
 }
 
 #[async_trait]
-impl HttpClient for Collector {
+impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         // Log only the host, because the URL may contain credentials.
         let host = request.uri().host().unwrap_or_default().to_owned();
-        let secure = request.uri().scheme_str() == Some("https");
-        let answer = match self.line.get_or_init(|| Line::new(secure)) {
-            Ok(line) => line.send(request),
+        let use_tls = request.uri().scheme_str() == Some("https");
+        let response = match self
+            .transport
+            .get_or_init(|| BlockingTransport::new(use_tls))
+        {
+            Ok(transport) => transport.send(request),
             Err(error) => Err(error.clone().into()),
         };
-        match &answer {
-            Ok(answer) if answer.status().is_success() => self.taken(&host),
-            Ok(answer) => self.refused(
+        match &response {
+            Ok(response) if response.status().is_success() => self.on_success(&host),
+            Ok(response) => self.on_failure(
                 &host,
-                &format!("the collector returned HTTP {}", answer.status()),
+                &format!("the collector returned HTTP {}", response.status()),
             ),
-            Err(error) => self.refused(&host, &crate::causes(&**error)),
+            Err(error) => self.on_failure(&host, &crate::error_chain(&**error)),
         }
-        answer
+        response
     }
 }
 
-impl Collector {
-    fn taken(&self, host: &str) {
-        if self.told().take().is_some() {
+impl CollectorClient {
+    fn on_success(&self, host: &str) {
+        if self.lock_last_warning().take().is_some() {
             tracing::info!(host, "the collector accepts traces again");
         }
     }
 
-    fn refused(&self, host: &str, error: &str) {
+    fn on_failure(&self, host: &str, error: &str) {
         let now = clock::now();
-        let mut told = self.told();
-        if told.is_none_or(|told| now.saturating_duration_since(told) >= TELL_EVERY) {
-            *told = Some(now);
+        let mut last_warning = self.lock_last_warning();
+        if last_warning.is_none_or(|last_warning| {
+            now.saturating_duration_since(last_warning) >= FAILURE_LOG_INTERVAL
+        }) {
+            *last_warning = Some(now);
             tracing::warn!(
                 host,
                 error,
@@ -82,17 +87,17 @@ impl Collector {
         }
     }
 
-    fn told(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        crate::lock(&self.told)
+    fn lock_last_warning(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
+        crate::lock(&self.last_warning)
     }
 }
 
-impl Line {
-    fn new(secure: bool) -> Result<Self, String> {
+impl BlockingTransport {
+    fn new(use_tls: bool) -> Result<Self, String> {
         let config = ClientConfig::builder_with_provider(crate::tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
-        let config = if secure {
+        let config = if use_tls {
             config
                 .with_native_roots()
                 .map_err(|error| format!("cannot load the system's CA certificates: {error}"))?
@@ -124,10 +129,13 @@ impl Line {
                 .request(request.map(Full::new))
                 .await?
                 .into_parts();
-            let body = Limited::new(body, LARGEST).collect().await?.to_bytes();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
+                .collect()
+                .await?
+                .to_bytes();
             Ok(Response::from_parts(head, body))
         };
         self.executor
-            .block_on(async { tokio::time::timeout(ANSWER, exchange).await })?
+            .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, exchange).await })?
     }
 }

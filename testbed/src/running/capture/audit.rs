@@ -7,17 +7,17 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use super::classify::{Classifier, Kind};
+use super::classify::{Classifier, PacketKind};
 use super::frame::Packet;
 use crate::state::Lab;
 
 /// Maximum number of plaintext flows listed in a report.
-const NAMED_FLOWS: usize = 20;
+const MAX_REPORTED_FLOWS: usize = 20;
 
 /// A flow that should have been encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ClearFlow {
+pub struct PlaintextFlow {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub protocol: u8,
@@ -50,7 +50,7 @@ pub struct AuditReport {
     /// packets remain valid.
     pub capture_dropped: u64,
     /// A sample of the flows that leaked in plaintext.
-    pub clear_flows: Vec<ClearFlow>,
+    pub clear_flows: Vec<PlaintextFlow>,
 }
 
 impl AuditReport {
@@ -89,7 +89,7 @@ impl Audit {
     }
 
     /// Audits one Ethernet frame.
-    pub fn frame(&mut self, frame: &[u8]) {
+    pub fn inspect_frame(&mut self, frame: &[u8]) {
         self.report.packets += 1;
         if !self.canary.is_empty() && contains(frame, &self.canary) {
             self.report.canary += 1;
@@ -100,21 +100,21 @@ impl Audit {
         };
         let kind = self.classifier.classify(&packet);
         match kind {
-            Kind::Esp { in_udp: true, .. } => self.report.esp_in_udp += 1,
-            Kind::Esp { in_udp: false, .. } => self.report.raw_esp += 1,
-            Kind::Ike => self.report.ike += 1,
-            Kind::Other => self.report.other += 1,
-            Kind::ClearProtected => {
+            PacketKind::Esp { in_udp: true, .. } => self.report.esp_in_udp += 1,
+            PacketKind::Esp { in_udp: false, .. } => self.report.raw_esp += 1,
+            PacketKind::Ike => self.report.ike += 1,
+            PacketKind::Other => self.report.other += 1,
+            PacketKind::PlaintextLeak => {
                 self.report.clear_protected += 1;
-                self.name_flow(&packet);
+                self.record_plaintext_flow(&packet);
             }
         }
-        if let (Kind::Esp { packet, .. }, Some((spi, iv))) = (kind, kind.spi_and_iv()) {
-            self.initialisation_vector(spi, iv, packet);
+        if let (PacketKind::Esp { packet, .. }, Some((spi, iv))) = (kind, kind.spi_and_iv()) {
+            self.record_iv(spi, iv, packet);
         }
     }
 
-    fn initialisation_vector(&mut self, spi: u32, iv: u64, packet: &[u8]) {
+    fn record_iv(&mut self, spi: u32, iv: u64, packet: &[u8]) {
         let mut hasher = DefaultHasher::new();
         packet.hash(&mut hasher);
         let hash = hasher.finish();
@@ -127,15 +127,15 @@ impl Audit {
         }
     }
 
-    fn name_flow(&mut self, packet: &Packet<'_>) {
-        let flow = ClearFlow {
+    fn record_plaintext_flow(&mut self, packet: &Packet<'_>) {
+        let flow = PlaintextFlow {
             source: packet.source,
             destination: packet.destination,
             protocol: packet.protocol,
             ports: packet.ports(),
         };
         let flows = &mut self.report.clear_flows;
-        if flows.len() < NAMED_FLOWS && !flows.contains(&flow) {
+        if flows.len() < MAX_REPORTED_FLOWS && !flows.contains(&flow) {
             flows.push(flow);
         }
     }
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     fn audit() -> Audit {
-        Audit::with_classifier(Classifier::none(), b"canary")
+        Audit::with_classifier(Classifier::empty(), b"canary")
     }
 
     fn esp(spi: u32, iv: u64, ciphertext: &[u8]) -> Vec<u8> {
@@ -175,28 +175,28 @@ mod tests {
     }
 
     #[test]
-    fn an_initialisation_vector_used_for_two_packets_is_found() {
+    fn detects_iv_reuse() {
         let mut audit = audit();
-        audit.frame(&esp(7, 1, b"one"));
-        audit.frame(&esp(7, 2, b"two"));
-        audit.frame(&esp(8, 1, b"other key"));
-        audit.frame(&esp(7, 1, b"one"));
+        audit.inspect_frame(&esp(7, 1, b"one"));
+        audit.inspect_frame(&esp(7, 2, b"two"));
+        audit.inspect_frame(&esp(8, 1, b"other key"));
+        audit.inspect_frame(&esp(7, 1, b"one"));
         assert!(audit.report(0).is_clean());
-        audit.frame(&esp(7, 2, b"TWO"));
+        audit.inspect_frame(&esp(7, 2, b"TWO"));
         let report = audit.report(0);
         assert_eq!((report.iv_reused, report.repeated, report.spis), (1, 1, 2));
         assert!(!report.is_clean());
     }
 
     #[test]
-    fn the_canary_is_found_wherever_it_is() {
+    fn detects_canary_in_payload() {
         let mut audit = audit();
-        audit.frame(&ipv4(1, 2, protocol::UDP, &udp(1, 2, b"a canary!")));
+        audit.inspect_frame(&ipv4(1, 2, protocol::UDP, &udp(1, 2, b"a canary!")));
         assert_eq!(audit.report(0).canary, 1);
     }
 
     #[test]
-    fn a_capture_that_missed_packets_proves_nothing() {
+    fn capture_with_drops_is_not_clean() {
         assert!(!audit().report(1).is_clean());
     }
 }

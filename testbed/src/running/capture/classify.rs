@@ -16,7 +16,7 @@ const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
 
 /// The classification of a captured packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind<'a> {
+pub enum PacketKind<'a> {
     /// ESP, in UDP or as IP protocol 50.
     Esp {
         /// Whether the ESP packet is UDP-encapsulated.
@@ -27,11 +27,11 @@ pub enum Kind<'a> {
     /// IKE, including G-IKEv2 rekeys and their acknowledgements.
     Ike,
     /// A plaintext packet that the sender's group policy requires to be encrypted.
-    ClearProtected,
+    PlaintextLeak,
     Other,
 }
 
-impl Kind<'_> {
+impl PacketKind<'_> {
     /// Returns the SPI and the 8-byte IV of an ESP packet. Every supported cipher has at least 8 IV
     /// bytes.
     pub fn spi_and_iv(&self) -> Option<(u32, u64)> {
@@ -46,7 +46,7 @@ impl Kind<'_> {
 
 /// The ordered rules that apply to a node's outbound traffic.
 #[derive(Debug, Clone)]
-struct Sender {
+struct SenderRules {
     addresses: [IpAddr; 2],
     rules: Vec<Rule>,
 }
@@ -54,7 +54,7 @@ struct Sender {
 /// Classifies packets of one lab.
 #[derive(Debug, Clone)]
 pub struct Classifier {
-    senders: Vec<Sender>,
+    senders: Vec<SenderRules>,
 }
 
 impl Classifier {
@@ -66,8 +66,8 @@ impl Classifier {
                 .iter()
                 .map(|group| &group.policy)
                 .filter(|policy| member.groups.contains(&policy.name));
-            Sender {
-                addresses: sender.addresses.both(),
+            SenderRules {
+                addresses: sender.addresses.ips(),
                 rules: member
                     .bypass
                     .iter()
@@ -90,15 +90,15 @@ impl Classifier {
     }
 
     #[cfg(test)]
-    pub(super) fn none() -> Self {
+    pub(super) fn empty() -> Self {
         Self {
             senders: Vec::new(),
         }
     }
 
-    pub fn classify<'a>(&self, packet: &Packet<'a>) -> Kind<'a> {
+    pub fn classify<'a>(&self, packet: &Packet<'a>) -> PacketKind<'a> {
         if packet.protocol == protocol::ESP {
-            return Kind::Esp {
+            return PacketKind::Esp {
                 in_udp: false,
                 packet: packet.payload,
             };
@@ -107,12 +107,12 @@ impl Classifier {
         {
             let either = |port: u16| source == port || destination == port;
             if IKE_PORTS.into_iter().any(either) {
-                return Kind::Ike;
+                return PacketKind::Ike;
             }
             if either(NAT_TRAVERSAL_PORT) {
                 return match payload {
-                    [0, 0, 0, 0, ..] | [0xff] => Kind::Ike,
-                    _ => Kind::Esp {
+                    [0, 0, 0, 0, ..] | [0xff] => PacketKind::Ike,
+                    _ => PacketKind::Esp {
                         in_udp: true,
                         packet: payload,
                     },
@@ -120,25 +120,25 @@ impl Classifier {
             }
         }
         if self.is_protected(packet) {
-            Kind::ClearProtected
+            PacketKind::PlaintextLeak
         } else {
-            Kind::Other
+            PacketKind::Other
         }
     }
 
     fn is_protected(&self, packet: &Packet<'_>) -> bool {
-        if stays_on_link(packet) {
+        if is_link_local(packet) {
             return false;
         }
         let sender = self
             .senders
             .iter()
             .find(|sender| sender.addresses.contains(&packet.source));
-        let decided = sender
+        let first_match = sender
             .into_iter()
             .flat_map(|sender| &sender.rules)
-            .find(|rule| matches(rule, packet));
-        decided.is_some_and(|rule| rule.action == Action::Permit)
+            .find(|rule| rule_matches(rule, packet));
+        first_match.is_some_and(|rule| rule.action == Action::Permit)
     }
 }
 
@@ -152,7 +152,7 @@ fn ordered_rules(policy: &GroupPolicy) -> Vec<Rule> {
         .collect()
 }
 
-fn matches(rule: &Rule, packet: &Packet<'_>) -> bool {
+fn rule_matches(rule: &Rule, packet: &Packet<'_>) -> bool {
     let protocol = rule.protocol.is_none_or(|number| number == packet.protocol);
     let addresses =
         rule.source.contains(&packet.source) && rule.destination.contains(&packet.destination);
@@ -172,7 +172,7 @@ fn matches(rule: &Rule, packet: &Packet<'_>) -> bool {
 }
 
 /// Returns whether the packet is link-local control traffic, to which group policies do not apply.
-fn stays_on_link(packet: &Packet<'_>) -> bool {
+fn is_link_local(packet: &Packet<'_>) -> bool {
     let local_multicast = match packet.destination {
         IpAddr::V4(address) => address.octets()[..3] == [224, 0, 0],
         IpAddr::V6(address) => {
@@ -206,7 +206,7 @@ mod tests {
 
     fn classifier() -> Classifier {
         Classifier {
-            senders: vec![Sender {
+            senders: vec![SenderRules {
                 addresses: ["10.1.1.2", "fd00:1:1::2"].map(|text| text.parse().expect("address")),
                 rules: vec![
                     rule(Action::Deny, Some(protocol::UDP), vec![(53, 53)]),
@@ -219,15 +219,15 @@ mod tests {
     fn kind_of(frame: &[u8]) -> String {
         let packet = Packet::parse(frame).expect("IP");
         match classifier().classify(&packet) {
-            Kind::Esp { in_udp, .. } => format!("esp in_udp={in_udp}"),
-            Kind::Ike => "ike".to_owned(),
-            Kind::ClearProtected => "clear".to_owned(),
-            Kind::Other => "other".to_owned(),
+            PacketKind::Esp { in_udp, .. } => format!("esp in_udp={in_udp}"),
+            PacketKind::Ike => "ike".to_owned(),
+            PacketKind::PlaintextLeak => "clear".to_owned(),
+            PacketKind::Other => "other".to_owned(),
         }
     }
 
     #[test]
-    fn each_kind_of_packet_is_told_apart() {
+    fn classifies_each_packet_kind() {
         let cases = [
             (
                 udp(4500, 4500, &[1, 2, 3, 4, 0, 0, 0, 1]),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_sends_is_not_the_groups_concern() {
+    fn plaintext_from_non_member_is_not_a_leak() {
         assert_eq!(kind_of(&ipv4(9, 1, protocol::ICMP, &[8, 0])), "other");
     }
 }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 /// The pcap link type for Ethernet.
-const ETHERNET: u16 = 1;
+const LINKTYPE_ETHERNET: u16 = 1;
 
 /// A streaming pcapng writer.
 pub struct CaptureFile<W: Write> {
@@ -21,22 +21,22 @@ impl<W: Write> CaptureFile<W> {
         section.extend(0x1a2b_3c4d_u32.to_le_bytes()); // byte-order magic
         section.extend([1, 0, 0, 0]); // version 1.0
         section.extend((-1_i64).to_le_bytes()); // section length: unspecified
-        file.block(0x0a0d_0d0a, &section)?;
+        file.write_block(0x0a0d_0d0a, &section)?;
         for name in interfaces {
             let mut body = Vec::new();
-            body.extend(ETHERNET.to_le_bytes());
+            body.extend(LINKTYPE_ETHERNET.to_le_bytes());
             body.extend([0; 2]);
             body.extend(0_u32.to_le_bytes()); // snap length: unlimited
-            option(&mut body, 2, name.as_bytes()); // if_name
-            option(&mut body, 9, &[9]); // if_tsresol: nanoseconds
-            option(&mut body, 0, &[]);
-            file.block(1, &body)?;
+            push_option(&mut body, 2, name.as_bytes()); // if_name
+            push_option(&mut body, 9, &[9]); // if_tsresol: nanoseconds
+            push_option(&mut body, 0, &[]);
+            file.write_block(1, &body)?;
         }
         Ok(file)
     }
 
     /// Writes a frame that was captured on the given pcapng interface ID.
-    pub fn packet(&mut self, interface: u32, time: Duration, frame: &[u8]) -> io::Result<()> {
+    pub fn write_packet(&mut self, interface: u32, time: Duration, frame: &[u8]) -> io::Result<()> {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let [high, low] = [nanoseconds >> 32, nanoseconds & 0xffff_ffff]
             .map(|half| u32::try_from(half).unwrap_or(u32::MAX));
@@ -46,14 +46,14 @@ impl<W: Write> CaptureFile<W> {
             body.extend(value.to_le_bytes());
         }
         body.extend(frame);
-        self.block(6, &body)
+        self.write_block(6, &body)
     }
 
     pub fn finish(mut self) -> io::Result<()> {
         self.out.flush()
     }
 
-    fn block(&mut self, kind: u32, body: &[u8]) -> io::Result<()> {
+    fn write_block(&mut self, kind: u32, body: &[u8]) -> io::Result<()> {
         let padding = body.len().wrapping_neg() % 4;
         let total = body.len().saturating_add(padding).saturating_add(12);
         let total =
@@ -66,7 +66,7 @@ impl<W: Write> CaptureFile<W> {
     }
 }
 
-fn option(body: &mut Vec<u8>, code: u16, value: &[u8]) {
+fn push_option(body: &mut Vec<u8>, code: u16, value: &[u8]) {
     let length = u16::try_from(value.len()).unwrap_or(u16::MAX);
     body.extend(code.to_le_bytes());
     body.extend(length.to_le_bytes());
@@ -83,7 +83,7 @@ mod tests {
     fn every_block_is_padded_and_carries_its_length_at_both_ends() {
         let mut out = Vec::new();
         let mut file = CaptureFile::new(&mut out, &["m-1".to_owned()]).expect("memory");
-        file.packet(0, Duration::from_nanos(5), b"12345")
+        file.write_packet(0, Duration::from_nanos(5), b"12345")
             .expect("memory");
         file.finish().expect("memory");
         let (mut rest, mut kinds) = (out.as_slice(), Vec::new());

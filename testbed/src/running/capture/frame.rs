@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use etherparse::{EtherType, IpNumber, Ipv6ExtensionSlice, LaxIpSlice, LaxIpv6Slice};
 
 /// Length of an Ethernet header without VLAN tags.
-pub(super) const ETHERNET_HEADER: usize = 14;
+pub(super) const ETHERNET_HEADER_LEN: usize = 14;
 
 /// IP protocol numbers used here.
 pub mod protocol {
@@ -39,7 +39,7 @@ impl<'a> Packet<'a> {
     /// The payload extends to the end of the frame if the packet is truncated or its length field
     /// is 0, as in oversized GSO packets. AH is treated as payload, like ESP.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
-        let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER..)?).ok()?;
+        let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER_LEN..)?).ok()?;
         // `skipped` is the length of all headers that etherparse consumed. It can exceed `start`,
         // the offset of our payload.
         let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
@@ -57,14 +57,14 @@ impl<'a> Packet<'a> {
                 )
             }
             (EtherType::IPV6, LaxIpSlice::Ipv6(ip)) => {
-                let (protocol, later_fragment, start) = behind_extensions(ip)?;
+                let (protocol, later_fragment, start) = skip_extension_headers(ip)?;
                 let skipped = ip.header().slice().len() + ip.extensions().slice().len();
                 (protocol, later_fragment, start, skipped)
             }
             _ => return None,
         };
-        let payload_offset = ETHERNET_HEADER + start;
-        let end = ETHERNET_HEADER + skipped + ip.payload().payload.len();
+        let payload_offset = ETHERNET_HEADER_LEN + start;
+        let end = ETHERNET_HEADER_LEN + skipped + ip.payload().payload.len();
         Some(Self {
             source: ip.source_addr(),
             destination: ip.destination_addr(),
@@ -95,7 +95,7 @@ impl<'a> Packet<'a> {
 
 /// Skips the IPv6 extension headers. Returns the payload's protocol, whether it is a non-initial
 /// fragment, and its offset; or `None` if a header is malformed.
-fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
+fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
     use Ipv6ExtensionSlice::{Authentication, DestinationOptions, Fragment, HopByHop, Routing};
     let (mut next, mut start) = (ip.header().next_header(), ip.header().slice().len());
     for extension in ip.extensions().clone() {
@@ -116,8 +116,8 @@ fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
     }
     // A remaining hop-by-hop, routing, fragment or destination options header (RFC 8200 §4) means
     // that parsing stopped early.
-    let unread = matches!(next.0, 0 | 43 | 44 | 60);
-    (!unread).then_some((next, false, start))
+    let has_unparsed_header = matches!(next.0, 0 | 43 | 44 | 60);
+    (!has_unparsed_header).then_some((next, false, start))
 }
 
 pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_layer_padding_is_no_payload() {
+    fn excludes_link_layer_padding_from_payload() {
         let mut frame = samples::ipv4(1, 2, protocol::UDP, &samples::udp(7, 9, b"abc"));
         frame.extend([0; 20]);
         let packet = Packet::parse(&frame).expect("IPv4");
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_frame_is_refused_at_every_length() {
+    fn rejects_truncated_headers() {
         let frame = samples::ipv4(1, 2, protocol::UDP, &samples::udp(7, 9, b""));
         for length in 0..34 {
             assert_eq!(Packet::parse(&frame[..length]), None, "length {length}");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_found_behind_an_ipv6_extension_header() {
+    fn finds_ports_after_ipv6_extension_header() {
         let mut frame = vec![0; 12];
         frame.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, 16, 60, 64]);
         frame.extend([0xfd; 32]);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_packet_and_one_of_length_0_end_with_the_frame() {
+    fn payload_extends_to_frame_end_if_truncated_or_length_is_zero() {
         let datagram = samples::udp(7, 9, b"abc");
         let ipv4 = samples::ipv4(1, 2, protocol::UDP, &datagram);
         for (mut frame, length_field) in [(ipv4, 17), (ipv6(protocol::UDP, &datagram), 19)] {

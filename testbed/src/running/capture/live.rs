@@ -11,7 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::Socket;
 
-use super::super::packet_socket::{self, LARGEST_FRAME, OUTGOING};
+use super::super::packet_socket::{self, MAX_FRAME_LEN, PACKET_OUTGOING};
 use super::super::socket_option;
 use super::offload;
 use crate::error::LabError;
@@ -21,7 +21,7 @@ use crate::namespace;
 const PACKET_STATISTICS: i32 = 6;
 /// Size of the socket receive buffer. The kernel counts the packets that it drops when the buffer
 /// is full.
-const RECEIVE_BUFFER_OCTETS: i32 = 256 << 20;
+const RECEIVE_BUFFER_BYTES: i32 = 256 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
@@ -44,8 +44,8 @@ impl<J: Send + 'static> LiveCapture<J> {
     /// `on_frame` is called on the capture thread with `state` and each frame.
     pub fn start(
         namespace: &str,
-        judge: J,
-        each: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError> + Send + 'static,
+        state: J,
+        on_frame: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError> + Send + 'static,
     ) -> Result<Self, LabError> {
         let (stopped, stop) = std::io::pipe().map_err(LabError::system("create a pipe"))?;
         let (ready, started) = mpsc::channel();
@@ -54,10 +54,10 @@ impl<J: Send + 'static> LiveCapture<J> {
             .name("capture".to_owned())
             .spawn(move || {
                 namespace::enter(&namespace)?;
-                let socket = packet_socket::open(RECEIVE_BUFFER_OCTETS)
+                let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)
                     .map_err(LabError::system("capture packets"))?;
                 let _ = ready.send(());
-                capture(&socket, &stopped, judge, each)
+                capture(&socket, &stopped, state, on_frame)
             })
             .map_err(LabError::system("start the capture"))?;
         if started.recv().is_err() {
@@ -88,10 +88,10 @@ fn join<T>(thread: JoinHandle<Result<T, LabError>>) -> Result<T, LabError> {
 fn capture<J>(
     socket: &Socket,
     stopped: &PipeReader,
-    mut judge: J,
-    mut each: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError>,
+    mut state: J,
+    mut on_frame: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError>,
 ) -> Result<(J, u64), LabError> {
-    let mut buffer = vec![0_u8; LARGEST_FRAME];
+    let mut buffer = vec![0_u8; MAX_FRAME_LEN];
     loop {
         let mut descriptors = [
             PollFd::new(socket.as_fd(), PollFlags::POLLIN),
@@ -99,9 +99,9 @@ fn capture<J>(
         ];
         poll(&mut descriptors, PollTimeout::NONE).map_err(LabError::system("wait for packets"))?;
         let stop = descriptors[1].any().unwrap_or(true);
-        drain(socket, &mut buffer, &mut judge, &mut each)?;
+        drain(socket, &mut buffer, &mut state, &mut on_frame)?;
         if stop {
-            return Ok((judge, dropped(socket)));
+            return Ok((state, drop_count(socket)));
         }
     }
 }
@@ -109,8 +109,8 @@ fn capture<J>(
 fn drain<J>(
     socket: &Socket,
     buffer: &mut [u8],
-    judge: &mut J,
-    each: &mut impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError>,
+    state: &mut J,
+    on_frame: &mut impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError>,
 ) -> Result<(), LabError> {
     loop {
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer) {
@@ -121,7 +121,7 @@ fn drain<J>(
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::system("read a captured packet")(error)),
         };
-        let Some(from) = from.filter(|from| from.pkttype() != OUTGOING) else {
+        let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
         };
         let time = runtime::clock::since_epoch();
@@ -135,7 +135,7 @@ fn drain<J>(
                     interface,
                     bytes,
                 };
-                result = each(judge, &frame);
+                result = on_frame(state, &frame);
             }
         });
         result?;
@@ -143,7 +143,7 @@ fn drain<J>(
 }
 
 /// Returns the number of packets that the kernel dropped because the receive buffer was full.
-fn dropped(socket: &Socket) -> u64 {
+fn drop_count(socket: &Socket) -> u64 {
     // struct tpacket_stats { unsigned int tp_packets, tp_drops; }
     let statistics: [u8; 8] =
         socket_option::get(socket, libc::SOL_PACKET, PACKET_STATISTICS).unwrap_or_default();

@@ -9,8 +9,8 @@ mod frame;
 mod live;
 mod offload;
 
-pub use audit::{Audit, AuditReport, ClearFlow};
-pub use classify::{Classifier, Kind};
+pub use audit::{Audit, AuditReport, PlaintextFlow};
+pub use classify::{Classifier, PacketKind};
 pub use file::CaptureFile;
 pub use frame::{Packet, protocol};
 pub use live::{Frame, LiveCapture};

@@ -3,59 +3,59 @@
 //! A packet socket receives the unsegmented packet and the segment size (`struct virtio_net_hdr`).
 //! On a physical link, each segment would be a separate packet.
 
-use super::frame::{ETHERNET_HEADER, Packet, protocol};
+use super::frame::{ETHERNET_HEADER_LEN, Packet, protocol};
 
 /// Length of the `struct virtio_net_hdr` that precedes each frame.
-pub(super) const OFFLOAD_HEADER: usize = 10;
+pub(super) const VNET_HEADER_LEN: usize = 10;
 /// The `gso_type` for UDP segmentation (`VIRTIO_NET_HDR_GSO_UDP_L4`).
-const UDP_SEGMENTS: u8 = 5;
-const UDP_HEADER: usize = 8;
+const GSO_UDP_L4: u8 = 5;
+const UDP_HEADER_LEN: usize = 8;
 
 /// Calls `sink` with each segment of a captured UDP GSO packet, or once with any other frame.
 ///
 /// `captured` starts with a `virtio_net_hdr`. TCP GSO packets are not split.
 pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
-    let Some((header, frame)) = captured.split_at_checked(OFFLOAD_HEADER) else {
+    let Some((header, frame)) = captured.split_at_checked(VNET_HEADER_LEN) else {
         return;
     };
     let size = header
         .get(4..6)
-        .and_then(|octets| octets.try_into().ok())
-        .map_or(0, |octets| usize::from(u16::from_ne_bytes(octets)));
-    if header.get(1) != Some(&UDP_SEGMENTS) || size == 0 {
+        .and_then(|bytes| bytes.try_into().ok())
+        .map_or(0, |bytes| usize::from(u16::from_ne_bytes(bytes)));
+    if header.get(1) != Some(&GSO_UDP_L4) || size == 0 {
         return sink(frame);
     }
     let Some(packet) = Packet::parse(frame).filter(|packet| packet.protocol == protocol::UDP)
     else {
         return sink(frame);
     };
-    let start = packet.payload_offset.saturating_add(UDP_HEADER);
+    let start = packet.payload_offset.saturating_add(UDP_HEADER_LEN);
     let (Some(headers), Some(payload)) = (frame.get(..start), frame.get(start..)) else {
         return sink(frame);
     };
     for segment in payload.chunks(size) {
         let mut out = headers.to_vec();
         out.extend_from_slice(segment);
-        correct_lengths(&mut out, packet.payload_offset);
+        update_length_fields(&mut out, packet.payload_offset);
         sink(&out);
     }
 }
 
 /// Updates the IP and UDP length fields to match the frame's size.
-fn correct_lengths(frame: &mut [u8], udp: usize) {
+fn update_length_fields(frame: &mut [u8], udp: usize) {
     let length = |from: usize| u16::try_from(frame.len().saturating_sub(from)).unwrap_or(u16::MAX);
     let (ipv4_total, ipv6_payload, datagram) = (
-        length(ETHERNET_HEADER),
-        length(ETHERNET_HEADER.saturating_add(40)),
+        length(ETHERNET_HEADER_LEN),
+        length(ETHERNET_HEADER_LEN.saturating_add(40)),
         length(udp),
     );
     let is_ipv4 = frame
-        .get(ETHERNET_HEADER)
+        .get(ETHERNET_HEADER_LEN)
         .is_some_and(|first| first >> 4 == 4);
     let (offset, value) = if is_ipv4 {
-        (ETHERNET_HEADER.saturating_add(2), ipv4_total)
+        (ETHERNET_HEADER_LEN.saturating_add(2), ipv4_total)
     } else {
-        (ETHERNET_HEADER.saturating_add(4), ipv6_payload)
+        (ETHERNET_HEADER_LEN.saturating_add(4), ipv6_payload)
     };
     for (offset, value) in [(offset, value), (udp.saturating_add(4), datagram)] {
         let field = offset..offset.saturating_add(2);
@@ -88,9 +88,9 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_of_segmentation_offload_becomes_its_datagrams() {
+    fn splits_udp_gso_packet_into_datagrams() {
         let frame = ipv4(1, 2, protocol::UDP, &udp(4500, 4500, b"aaaabbbbcc"));
-        let found = payloads(&with_header(UDP_SEGMENTS, 4, &frame));
+        let found = payloads(&with_header(GSO_UDP_L4, 4, &frame));
         assert_eq!(found, [b"aaaa".to_vec(), b"bbbb".to_vec(), b"cc".to_vec()]);
     }
 

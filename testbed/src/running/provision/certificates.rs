@@ -22,7 +22,7 @@ const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[
 ];
 
 /// A CA that issues the certificates of one lab.
-pub struct Authority {
+pub struct LabCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
@@ -41,11 +41,11 @@ pub(super) fn distinguished_name(common_name: &str) -> String {
     format!("CN={common_name},O={ORGANIZATION}")
 }
 
-impl Authority {
+impl LabCa {
     /// Generates a self-signed CA with a new key.
     pub fn new(common_name: &str) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
-        let parameters = authority(common_name).map_err(failed)?;
+        let parameters = ca_params(common_name).map_err(failed)?;
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = parameters.self_signed(&key).map_err(failed)?.pem();
         Ok(Self {
@@ -57,13 +57,13 @@ impl Authority {
     /// Loads a CA that was written by [`Self::save`].
     pub(super) fn open(common_name: &str, path: &Path) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
-        let read = |ending: &str| {
-            let path = path.with_extension(ending);
+        let read = |extension: &str| {
+            let path = path.with_extension(extension);
             std::fs::read_to_string(&path).map_err(LabError::file("read", path))
         };
         let key = KeyPair::from_pem(&Zeroizing::new(read("key")?)).map_err(failed)?;
         Ok(Self {
-            issuer: Issuer::new(authority(common_name).map_err(failed)?, key),
+            issuer: Issuer::new(ca_params(common_name).map_err(failed)?, key),
             certificate: read("pem")?,
         })
     }
@@ -94,7 +94,7 @@ impl Authority {
         files: &TlsFiles,
     ) -> Result<(), LabError> {
         let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
-        write(
+        write_pem_files(
             self.sign(subject, None, &purposes)?,
             &files.certificate,
             &files.key,
@@ -103,13 +103,13 @@ impl Authority {
 
     /// Issues `NAME.pem` and `NAME.key` in a node's directory, and writes the CA certificate there
     /// as `NAME-ca.pem`.
-    pub(super) fn equip(
+    pub(super) fn write_credentials(
         &self,
         subject: &Subject,
         directory: &Path,
         name: &str,
     ) -> Result<(), LabError> {
-        let file = |ending: &str| directory.join(format!("{name}{ending}"));
+        let file = |suffix: &str| directory.join(format!("{name}{suffix}"));
         self.issue(subject, &file(".pem"), &file(".key"))?;
         write_private(&file("-ca.pem"), self.certificate.as_bytes())
     }
@@ -119,11 +119,15 @@ impl Authority {
     pub fn issue_until(
         &self,
         subject: &Subject,
-        last_day: Option<(i32, u8, u8)>,
+        not_after: Option<(i32, u8, u8)>,
         chain: &Path,
         key: &Path,
     ) -> Result<(), LabError> {
-        write(self.sign(subject, last_day, SERVER_AND_CLIENT)?, chain, key)
+        write_pem_files(
+            self.sign(subject, not_after, SERVER_AND_CLIENT)?,
+            chain,
+            key,
+        )
     }
 
     /// Generates a key and issues a certificate for it, without writing any files.
@@ -134,15 +138,15 @@ impl Authority {
     fn sign(
         &self,
         subject: &Subject,
-        last_day: Option<(i32, u8, u8)>,
+        not_after: Option<(i32, u8, u8)>,
         purposes: &[ExtendedKeyUsagePurpose],
     ) -> Result<(Certificate, KeyPair), LabError> {
         let failed = |error: rcgen::Error| provision_error(&subject.common_name, &error);
         let mut parameters = CertificateParams::new(subject.dns_names.clone()).map_err(failed)?;
         let addresses = subject.addresses.iter().copied().map(SanType::IpAddress);
         parameters.subject_alt_names.extend(addresses);
-        parameters.distinguished_name = name(&subject.common_name);
-        if let Some((year, month, day)) = last_day {
+        parameters.distinguished_name = subject_name(&subject.common_name);
+        if let Some((year, month, day)) = not_after {
             parameters.not_after = rcgen::date_time_ymd(year, month, day);
         }
         parameters.use_authority_key_identifier_extension = true;
@@ -154,7 +158,7 @@ impl Authority {
     }
 }
 
-fn write(
+fn write_pem_files(
     (certificate, pair): (Certificate, KeyPair),
     chain: &Path,
     key: &Path,
@@ -163,15 +167,15 @@ fn write(
     write_private(key, pair.serialize_pem().as_bytes())
 }
 
-fn authority(common_name: &str) -> Result<CertificateParams, rcgen::Error> {
+fn ca_params(common_name: &str) -> Result<CertificateParams, rcgen::Error> {
     let mut parameters = CertificateParams::new(Vec::new())?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    parameters.distinguished_name = name(common_name);
+    parameters.distinguished_name = subject_name(common_name);
     Ok(parameters)
 }
 
-fn name(common_name: &str) -> rcgen::DistinguishedName {
+fn subject_name(common_name: &str) -> rcgen::DistinguishedName {
     let mut name = rcgen::DistinguishedName::new();
     name.push(DnType::OrganizationName, ORGANIZATION);
     name.push(DnType::CommonName, common_name);

@@ -3,10 +3,10 @@
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::IpNet;
-use operator_core::flow::{ports, protocol_number};
+use operator_core::flow::{parse_port_ranges, protocol_number};
 
 /// Returns Deny rules that leave both directions of `flow` unencrypted.
-pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
+pub(super) fn deny_rules(flow: &Flow) -> Vec<Rule> {
     let any = ["0.0.0.0/0", "::/0"].map(|text| text.parse::<IpNet>().expect("well-formed"));
     let networks = |network: &Option<crds::v1alpha1::Cidr>| -> Vec<IpNet> {
         match network {
@@ -20,23 +20,23 @@ pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
             if source.addr().is_ipv4() != destination.addr().is_ipv4() {
                 continue;
             }
-            let there = Rule {
+            let forward = Rule {
                 name: flow.name.clone(),
                 action: Action::Deny,
                 protocol: protocol_number(flow.protocol, flow.protocol_number),
                 source,
                 destination,
-                source_ports: ports(&flow.source_ports).unwrap_or_default(),
-                destination_ports: ports(&flow.destination_ports).unwrap_or_default(),
+                source_ports: parse_port_ranges(&flow.source_ports).unwrap_or_default(),
+                destination_ports: parse_port_ranges(&flow.destination_ports).unwrap_or_default(),
             };
-            let back = Rule {
-                source: there.destination,
-                destination: there.source,
-                source_ports: there.destination_ports.clone(),
-                destination_ports: there.source_ports.clone(),
-                ..there.clone()
+            let reverse = Rule {
+                source: forward.destination,
+                destination: forward.source,
+                source_ports: forward.destination_ports.clone(),
+                destination_ports: forward.source_ports.clone(),
+                ..forward.clone()
             };
-            rules.extend([there, back]);
+            rules.extend([forward, reverse]);
         }
     }
     rules

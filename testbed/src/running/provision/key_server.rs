@@ -12,27 +12,27 @@ use serde_json::{Value, json};
 
 use super::certificates::{Subject, distinguished_name};
 use super::member::REGISTRATION_PORT;
-use super::{Identity, MEMBER_DOMAIN, Provisioner, READER};
+use super::{Identity, MEMBER_DOMAIN, Provisioner, READER_COMMON_NAME};
 use crate::error::LabError;
 use crate::plan::{ClusterPlan, KeyServerPlan};
 use crate::state::write_private;
 
 /// TCP port for Raft traffic between key servers.
-pub(super) const COOPERATIVE_PORT: u16 = 9443;
+pub(super) const RAFT_PORT: u16 = 9443;
 /// TCP port of the admin API.
 pub(super) const ADMIN_PORT: u16 = 9444;
 /// Listen address of the metrics endpoint.
-const METRICS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9445);
+const METRICS_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9445);
 
 impl Provisioner<'_> {
     /// Writes a key server's credentials and configuration. Returns the path of the configuration
     /// file.
-    pub(super) fn key_server(
+    pub(super) fn write_key_server_files(
         &self,
         cluster: usize,
         node: &KeyServerPlan,
     ) -> Result<std::path::PathBuf, LabError> {
-        let directory = self.node_directory(&node.name)?;
+        let directory = self.create_node_directory(&node.name)?;
         let members = &self.plan.clusters[cluster];
         let identity = Self::key_server_identity(&node.name);
 
@@ -44,7 +44,7 @@ impl Provisioner<'_> {
             dns_names: vec![node.name.clone(), identity.host_name.clone()],
             addresses: vec![ipv4],
         };
-        self.tls.equip(&subject, &directory, "tls")?;
+        self.tls_ca.write_credentials(&subject, &directory, "tls")?;
         let authentication =
             self.key_server_authentication(cluster, node, &identity, &directory)?;
 
@@ -58,10 +58,10 @@ impl Provisioner<'_> {
                 port: REGISTRATION_PORT,
                 nat_traversal_port: 4500,
             },
-            identity: identity.pattern(),
+            identity: identity.to_pattern(),
             authentication,
             cooperative: CooperativeConfig {
-                listen: SocketAddr::new(ipv4, COOPERATIVE_PORT),
+                listen: SocketAddr::new(ipv4, RAFT_PORT),
                 domain: None,
                 tls: PeerTls {
                     certificate_file: "tls.pem".into(),
@@ -73,7 +73,7 @@ impl Provisioner<'_> {
             admin: AdminConfig {
                 listen: SocketAddr::new(ipv4, ADMIN_PORT),
                 address: None,
-                readers: vec![distinguished_name(READER)],
+                readers: vec![distinguished_name(READER_COMMON_NAME)],
                 administrators: Vec::new(),
                 tls: AdminTls {
                     certificate_file: "tls.pem".into(),
@@ -82,7 +82,7 @@ impl Provisioner<'_> {
                 },
             },
             metrics: Some(MetricsConfig {
-                listen: METRICS.into(),
+                listen: METRICS_ADDRESS.into(),
                 certificate_renew_before_seconds: default_certificate_renew_before(),
             }),
             timing: TimingConfig::default(),
@@ -101,23 +101,23 @@ impl Provisioner<'_> {
     ) -> Result<Authentication, LabError> {
         let mut authentication = Authentication::default();
         let mut pre_shared: Vec<Value> = self
-            .pre_shared_keys_of(cluster)
-            .map(|(identity, key)| json!({ "identity": identity.pattern(), "key": key }))
+            .cluster_pre_shared_keys(cluster)
+            .map(|(identity, key)| json!({ "identity": identity.to_pattern(), "key": key }))
             .collect();
         if !pre_shared.is_empty() {
             // Add a wildcard entry for members that are added later and therefore have no
             // individual key.
-            let later = format!("*.{MEMBER_DOMAIN}");
+            let wildcard = format!("*.{MEMBER_DOMAIN}");
             pre_shared.push(json!({
-                "identity": { "type": "FQDN", "value": later },
-                "key": self.later_key,
+                "identity": { "type": "FQDN", "value": wildcard },
+                "key": self.added_member_psk,
             }));
             let path = directory.join("psk.yaml");
             super::write_yaml(&path, &Value::Array(pre_shared))?;
             authentication.pre_shared_keys_file = Some("psk.yaml".into());
         }
         if self.cluster_uses_certificates(cluster) {
-            self.ike_certificate(&node.name, identity, node.addresses)?;
+            self.write_ike_certificate(&node.name, identity, node.addresses)?;
             authentication.certificate = Some(super::certificate_files());
         }
         Ok(authentication)
@@ -127,7 +127,7 @@ impl Provisioner<'_> {
 fn initial_members(cluster: &ClusterPlan) -> Vec<MemberConfig> {
     let members = cluster.key_servers.iter().map(|node| MemberConfig {
         name: node.name.clone(),
-        address: Some(format!("{}:{COOPERATIVE_PORT}", node.addresses.ipv4)),
+        address: Some(format!("{}:{RAFT_PORT}", node.addresses.ipv4)),
         priority: node.priority,
     });
     members.collect()

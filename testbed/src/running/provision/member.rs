@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crds::member_config::{AuthenticationConfig, GroupConfig, MemberConfig};
 use crds::v1alpha1::{AuthenticationMode, GroupMember, KeyServerSelection};
-use operator_core::member_configuration::{self, Local};
+use operator_core::member_configuration::{self, LocalGroupSettings};
 
 use super::Provisioner;
 use crate::error::LabError;
@@ -19,10 +19,10 @@ pub(super) const CONTROL_SOCKET: &str = "control.sock";
 
 impl Provisioner<'_> {
     /// Writes a member's credentials and configuration. Returns the path of the configuration file.
-    pub(super) fn member(&self, node: &MemberPlan) -> Result<PathBuf, LabError> {
-        let directory = self.node_directory(&node.name)?;
-        if super::uses(self.plan, node, AuthenticationMode::Certificate) {
-            self.ike_certificate(&node.name, &self.member_identity(node), node.addresses)?;
+    pub(super) fn write_member_files(&self, node: &MemberPlan) -> Result<PathBuf, LabError> {
+        let directory = self.create_node_directory(&node.name)?;
+        if super::uses_authentication_mode(self.plan, node, AuthenticationMode::Certificate) {
+            self.write_ike_certificate(&node.name, &self.member_identity(node), node.addresses)?;
         }
         if let Some(key) = self.pre_shared_keys.get(&node.name) {
             write_private(&directory.join("psk.key"), key.as_bytes())?;
@@ -36,10 +36,10 @@ impl Provisioner<'_> {
         let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());
         for (group, resource) in &node.memberships {
             specs.push(&resource.spec);
-            transit.extend(self.transit(node, *group, resource));
+            transit.extend(self.transit_flows(node, *group, resource));
             groups.push(self.member_group(node, *group, resource)?);
         }
-        let identity = self.member_identity(node).configuration();
+        let identity = self.member_identity(node).to_config();
         Ok(MemberConfig {
             control_socket: Some(control_socket(&directory)),
             ..member_configuration::host_config(&node.name, identity, &specs, &transit, groups)?
@@ -55,21 +55,23 @@ impl Provisioner<'_> {
         let (member, spec) = (node.name.as_str(), &resource.spec);
         let plan = &self.plan.groups[group];
         let cluster = &self.plan.clusters[plan.cluster];
-        let own = plan.resource.spec.key_servers.as_ref();
-        let registration = own.map(|key_servers| &key_servers.registration);
-        let wanted = match registration {
+        let own_key_servers = plan.resource.spec.key_servers.as_ref();
+        let registration = own_key_servers.map(|key_servers| &key_servers.registration);
+        let configured_order = match registration {
             Some(registration) if spec.key_server_order.is_empty() => &registration.default_order,
             _ => &spec.key_server_order,
         };
-        let mut ordered: Vec<usize> = if wanted.is_empty() {
+        let mut ordered: Vec<usize> = if configured_order.is_empty() {
             (0..cluster.key_servers.len()).collect()
         } else {
-            let ordinals = wanted.iter().map(|ordinal| usize::try_from(ordinal.0));
+            let ordinals = configured_order
+                .iter()
+                .map(|ordinal| usize::try_from(ordinal.0));
             ordinals.filter_map(Result::ok).collect()
         };
         let spread = registration.is_some_and(|it| it.selection == KeyServerSelection::Spread);
         if spread && spec.key_server_order.is_empty() && !ordered.is_empty() {
-            let first = operator_core::fingerprint::number(member) % ordered.len() as u64;
+            let first = operator_core::fingerprint::hash_u64(member) % ordered.len() as u64;
             ordered.rotate_left(usize::try_from(first).unwrap_or(0));
         }
         let key_servers = ordered
@@ -83,30 +85,27 @@ impl Provisioner<'_> {
                 AuthenticationConfig::certificate(super::certificate_files())
             }
         };
-        let sources = cluster
-            .key_servers
-            .iter()
-            .flat_map(|it| it.addresses.both());
-        let local = Local {
+        let sources = cluster.key_servers.iter().flat_map(|it| it.addresses.ips());
+        let local = LocalGroupSettings {
             key_servers: key_servers.collect(),
             key_server_identities: names
-                .map(|name| Self::key_server_identity(name).configuration())
+                .map(|name| Self::key_server_identity(name).to_config())
                 .collect(),
             authentication,
-            clear: self.transit(node, group, resource),
-            others: Some(self.others_of(member, group)),
+            plaintext_flows: self.transit_flows(node, group, resource),
+            peer_addresses: Some(self.peer_addresses(member, group)),
             rekey_sources: Some(sources.collect()),
         };
         member_configuration::group_config(&plan.resource, spec, local).map_err(LabError::from)
     }
 
     /// Returns the addresses of the group's other members.
-    fn others_of(&self, member: &str, group: usize) -> Vec<IpAddr> {
+    fn peer_addresses(&self, member: &str, group: usize) -> Vec<IpAddr> {
         let members = self.plan.members.iter();
         members
             .filter(|other| other.name != member)
-            .filter(|other| other.memberships.iter().any(|(of, _)| *of == group))
-            .flat_map(|other| other.addresses.both())
+            .filter(|other| other.memberships.iter().any(|(index, _)| *index == group))
+            .flat_map(|other| other.addresses.ips())
             .collect()
     }
 }

@@ -20,13 +20,13 @@ use crds::policy::Rule;
 use crds::v1alpha1::{AuthenticationMode, Identity as IdentityMode};
 use serde::Serialize;
 
-use self::certificates::{Authority, Subject, distinguished_name};
+use self::certificates::{LabCa, Subject, distinguished_name};
 use super::address::NodeAddresses;
 use super::admin;
 use super::error::LabError;
 use super::name::LabName;
 use super::plan::{MemberPlan, Plan};
-use super::preflight::Programs;
+use super::preflight::LabBinaries;
 use super::state::{Group, Node, NodeRole, write_private};
 
 /// Domain of key servers' host names.
@@ -34,10 +34,10 @@ const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
 /// Domain of members' host names.
 const MEMBER_DOMAIN: &str = "member.getvpn";
 /// Certificate common name of the read-only admin client.
-const READER: &str = "reader";
+const READER_COMMON_NAME: &str = "reader";
 /// Directory with the CAs and the PSK needed to add members to a running lab. The name cannot
 /// collide with a node's.
-const KEPT: &str = "kept";
+const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.
 struct Identity {
@@ -55,7 +55,7 @@ impl Identity {
         }
     }
 
-    fn configuration(&self) -> IdentityConfig {
+    fn to_config(&self) -> IdentityConfig {
         let (kind, value) = match &self.subject {
             None => (IdentityKind::Fqdn, self.host_name.clone()),
             Some(subject) => (IdentityKind::DistinguishedName, subject.clone()),
@@ -64,7 +64,7 @@ impl Identity {
     }
 
     /// Converts the identity to the type used in key server configuration.
-    fn pattern(&self) -> IdentityPattern {
+    fn to_pattern(&self) -> IdentityPattern {
         let (kind, value) = match &self.subject {
             None => (PatternKind::Fqdn, self.host_name.clone()),
             Some(subject) => (PatternKind::DistinguishedName, subject.clone()),
@@ -74,74 +74,78 @@ impl Identity {
 
     /// Formats the identity as shown in the key server's member list.
     fn display(&self) -> String {
-        let IdentityPattern { kind, value } = self.pattern();
+        let IdentityPattern { kind, value } = self.to_pattern();
         format!("{kind}:{value}")
     }
 }
 
 /// Common names of the lab's two CAs: one for the key servers' TLS endpoints and one for IKE.
-const AUTHORITIES: [&str; 2] = ["getvpn lab administration", "getvpn lab members"];
+const CA_NAMES: [&str; 2] = ["getvpn lab administration", "getvpn lab members"];
 
 /// Generator of the credentials and configuration files of one lab.
 pub(super) struct Provisioner<'a> {
     lab: &'a LabName,
     plan: &'a Plan,
-    tls: Authority,
-    ike: Authority,
+    tls_ca: LabCa,
+    ike_ca: LabCa,
     /// Hexadecimal pre-shared keys by member name.
     pre_shared_keys: BTreeMap<String, String>,
     /// Pre-shared key for members that are added after the lab has started.
-    later_key: String,
+    added_member_psk: String,
 }
 
 impl<'a> Provisioner<'a> {
     /// Generates the lab's CAs and pre-shared keys.
     pub(super) fn new(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
         let key = || hex::encode(runtime::entropy::bytes::<32>());
-        let [tls, ike] = AUTHORITIES;
+        let [tls, ike] = CA_NAMES;
         Ok(Self {
             lab,
             plan,
-            tls: Authority::new(tls)?,
-            ike: Authority::new(ike)?,
-            pre_shared_keys: pre_shared_keys(plan, key),
-            later_key: key(),
+            tls_ca: LabCa::new(tls)?,
+            ike_ca: LabCa::new(ike)?,
+            pre_shared_keys: assign_pre_shared_keys(plan, key),
+            added_member_psk: key(),
         })
     }
 
     /// Loads the CAs and the PSK of a running lab, so that members can be added.
     pub(super) fn reopen(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
-        let [tls, ike, later] = Self::kept(lab);
-        let later_key = std::fs::read_to_string(&later).map_err(LabError::file("read", &later))?;
-        let [tls_name, ike_name] = AUTHORITIES;
+        let [tls, ike, psk_path] = Self::saved_secret_paths(lab);
+        let added_member_psk =
+            std::fs::read_to_string(&psk_path).map_err(LabError::file("read", &psk_path))?;
+        let [tls_name, ike_name] = CA_NAMES;
         Ok(Self {
             lab,
             plan,
-            tls: Authority::open(tls_name, &tls)?,
-            ike: Authority::open(ike_name, &ike)?,
-            pre_shared_keys: pre_shared_keys(plan, || later_key.clone()),
-            later_key,
+            tls_ca: LabCa::open(tls_name, &tls)?,
+            ike_ca: LabCa::open(ike_name, &ike)?,
+            pre_shared_keys: assign_pre_shared_keys(plan, || added_member_psk.clone()),
+            added_member_psk,
         })
     }
 
     /// Returns the paths of the saved TLS CA, the IKE CA and the PSK for added members.
-    fn kept(lab: &LabName) -> [PathBuf; 3] {
-        let directory = lab.directory().join(KEPT);
+    fn saved_secret_paths(lab: &LabName) -> [PathBuf; 3] {
+        let directory = lab.directory().join(SAVED_SECRETS_DIRECTORY);
         ["tls", "ike", "later.psk"].map(|name| directory.join(name))
     }
 
     /// Writes the files of all nodes. Returns the nodes (key servers first) and the groups.
-    pub(super) fn write(&self, programs: &Programs) -> Result<(Vec<Node>, Vec<Group>), LabError> {
-        self.administrator()?;
-        self.node_directory(KEPT)?;
-        let [tls, ike, later] = Self::kept(self.lab);
-        self.tls.save(&tls)?;
-        self.ike.save(&ike)?;
-        write_private(&later, self.later_key.as_bytes())?;
+    pub(super) fn write(
+        &self,
+        binaries: &LabBinaries,
+    ) -> Result<(Vec<Node>, Vec<Group>), LabError> {
+        self.write_admin_credentials()?;
+        self.create_node_directory(SAVED_SECRETS_DIRECTORY)?;
+        let [tls, ike, psk_path] = Self::saved_secret_paths(self.lab);
+        self.tls_ca.save(&tls)?;
+        self.ike_ca.save(&ike)?;
+        write_private(&psk_path, self.added_member_psk.as_bytes())?;
         let mut nodes = Vec::new();
         for (index, cluster) in self.plan.clusters.iter().enumerate() {
             for planned in &cluster.key_servers {
-                let configuration = self.key_server(index, planned)?;
+                let configuration = self.write_key_server_files(index, planned)?;
                 let groups = self.plan.groups.iter();
                 let admin = (planned.addresses.ipv4, key_server::ADMIN_PORT);
                 nodes.push(Node {
@@ -150,7 +154,7 @@ impl<'a> Provisioner<'a> {
                         .filter(|group| group.cluster == index)
                         .map(|group| group.policy.name.clone())
                         .collect(),
-                    program: programs.key_server.clone(),
+                    program: binaries.key_server.clone(),
                     admin: Some(SocketAddr::from(admin)),
                     priority: Some(planned.priority),
                     configuration,
@@ -159,18 +163,18 @@ impl<'a> Provisioner<'a> {
             }
         }
         for planned in &self.plan.members {
-            nodes.push(self.member_node(planned, programs)?);
+            nodes.push(self.provision_member(planned, binaries)?);
         }
         Ok((nodes, self.groups()))
     }
 
     /// Writes a member's files and returns its node record.
-    pub(super) fn member_node(
+    pub(super) fn provision_member(
         &self,
         planned: &MemberPlan,
-        programs: &Programs,
+        binaries: &LabBinaries,
     ) -> Result<Node, LabError> {
-        let configuration = self.member(planned)?;
+        let configuration = self.write_member_files(planned)?;
         let memberships = planned.memberships.iter();
         let directory = self.lab.directory().join(&planned.name);
         Ok(Node {
@@ -178,8 +182,8 @@ impl<'a> Provisioner<'a> {
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
                 .collect(),
-            bypass: self.bypass(planned),
-            program: programs.member.clone(),
+            bypass: self.bypass_rules(planned),
+            program: binaries.member.clone(),
             control_socket: Some(member::control_socket(&directory)),
             configuration,
             ..self.node(&planned.name, NodeRole::Member, planned.addresses)
@@ -187,14 +191,14 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Returns a member's local bypass flows as Deny rules.
-    pub(super) fn bypass(&self, member: &MemberPlan) -> Vec<Rule> {
+    pub(super) fn bypass_rules(&self, member: &MemberPlan) -> Vec<Rule> {
         let memberships = member.memberships.iter();
         let flows = memberships.flat_map(|(group, resource)| {
-            let mut flows = self.transit(member, *group, resource);
+            let mut flows = self.transit_flows(member, *group, resource);
             flows.extend_from_slice(&resource.spec.bypass);
             flows
         });
-        flows.flat_map(|flow| flow::rules(&flow)).collect()
+        flows.flat_map(|flow| flow::deny_rules(&flow)).collect()
     }
 
     fn node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {
@@ -217,22 +221,22 @@ impl<'a> Provisioner<'a> {
         groups.collect()
     }
 
-    fn administrator(&self) -> Result<(), LabError> {
-        self.node_directory("admin")?;
+    fn write_admin_credentials(&self) -> Result<(), LabError> {
+        self.create_node_directory("admin")?;
         let files = admin::credentials(self.lab);
         let reader = admin::reader_credentials(self.lab);
-        for (name, files) in [("administrator", &files), (READER, &reader)] {
+        for (name, files) in [("administrator", &files), (READER_COMMON_NAME, &reader)] {
             let subject = Subject {
                 common_name: name.to_owned(),
                 dns_names: vec![format!("{name}.getvpn")],
                 ..Subject::default()
             };
-            self.tls.issue_for_client(&subject, files)?;
+            self.tls_ca.issue_for_client(&subject, files)?;
         }
-        write_private(&files.trust, self.tls.certificate().as_bytes())
+        write_private(&files.trust, self.tls_ca.certificate().as_bytes())
     }
 
-    fn node_directory(&self, name: &str) -> Result<PathBuf, LabError> {
+    fn create_node_directory(&self, name: &str) -> Result<PathBuf, LabError> {
         let directory = self.lab.directory().join(name);
         std::fs::DirBuilder::new()
             .mode(0o700)
@@ -241,7 +245,7 @@ impl<'a> Provisioner<'a> {
         Ok(directory)
     }
 
-    fn ike_certificate(
+    fn write_ike_certificate(
         &self,
         name: &str,
         identity: &Identity,
@@ -250,10 +254,10 @@ impl<'a> Provisioner<'a> {
         let subject = Subject {
             common_name: name.to_owned(),
             dns_names: vec![identity.host_name.clone()],
-            addresses: addresses.both().to_vec(),
+            addresses: addresses.ips().to_vec(),
         };
         let directory = self.lab.directory().join(name);
-        self.ike.equip(&subject, &directory, "ike")
+        self.ike_ca.write_credentials(&subject, &directory, "ike")
     }
 
     /// Returns a key server's IKE identity. It is always an FQDN, because members accept only a
@@ -278,7 +282,7 @@ impl<'a> Provisioner<'a> {
 
     /// Iterates over the identities and pre-shared keys of the members that a key server cluster
     /// serves.
-    fn pre_shared_keys_of(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
+    fn cluster_pre_shared_keys(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
         self.plan.members.iter().filter_map(move |member| {
             let key = self.pre_shared_keys.get(&member.name)?;
             let mut memberships = member.memberships.iter();
@@ -288,15 +292,15 @@ impl<'a> Provisioner<'a> {
     }
 }
 
-fn pre_shared_keys(plan: &Plan, key: impl Fn() -> String) -> BTreeMap<String, String> {
+fn assign_pre_shared_keys(plan: &Plan, key: impl Fn() -> String) -> BTreeMap<String, String> {
     let members = plan.members.iter();
     members
-        .filter(|member| uses(plan, member, AuthenticationMode::PreSharedKey))
+        .filter(|member| uses_authentication_mode(plan, member, AuthenticationMode::PreSharedKey))
         .map(|member| (member.name.clone(), key()))
         .collect()
 }
 
-fn uses(plan: &Plan, member: &MemberPlan, mode: AuthenticationMode) -> bool {
+fn uses_authentication_mode(plan: &Plan, member: &MemberPlan, mode: AuthenticationMode) -> bool {
     member
         .memberships
         .iter()
@@ -321,11 +325,11 @@ fn write_configuration(
 }
 
 fn write_yaml(path: &Path, value: &impl Serialize) -> Result<(), LabError> {
-    write_private(path, yaml(path, value)?.as_bytes())
+    write_private(path, to_yaml(path, value)?.as_bytes())
 }
 
 /// Serializes `value` as YAML. `path` is used only in error messages.
-pub(super) fn yaml(path: &Path, value: &impl Serialize) -> Result<String, LabError> {
+pub(super) fn to_yaml(path: &Path, value: &impl Serialize) -> Result<String, LabError> {
     serde_saphyr::to_string(value).map_err(|error| LabError::Provision {
         what: path.display().to_string(),
         message: error.to_string(),

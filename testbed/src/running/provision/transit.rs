@@ -2,10 +2,10 @@
 //! registrations.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
-use operator_core::member::{Surroundings, presets};
+use operator_core::member::{MemberEnvironment, preset_flows};
 
 use super::Provisioner;
-use super::key_server::{ADMIN_PORT, COOPERATIVE_PORT};
+use super::key_server::{ADMIN_PORT, RAFT_PORT};
 use super::member::REGISTRATION_PORT;
 use crate::plan::MemberPlan;
 use crate::site;
@@ -13,7 +13,7 @@ use crate::site;
 impl Provisioner<'_> {
     /// Returns the implicit bypass flows of a membership: the GroupMember's presets, and the Raft
     /// and admin traffic of key servers behind this member.
-    pub(super) fn transit(
+    pub(super) fn transit_flows(
         &self,
         member: &MemberPlan,
         group: usize,
@@ -21,14 +21,14 @@ impl Provisioner<'_> {
     ) -> Vec<Flow> {
         let cluster = &self.plan.clusters[self.plan.groups[group].cluster];
         let addresses = cluster.key_servers.iter().map(|node| node.addresses.ipv4);
-        let surroundings = Surroundings {
+        let environment = MemberEnvironment {
             key_servers: addresses.map(|it| (it, REGISTRATION_PORT).into()).collect(),
-            ..Surroundings::default()
+            ..MemberEnvironment::default()
         };
-        let behind = cluster.key_servers.iter().filter(|node| {
-            site::behind(&self.plan.sites, &node.name).contains(member.name.as_str())
+        let downstream_servers = cluster.key_servers.iter().filter(|node| {
+            site::transitive_gateways(&self.plan.sites, &node.name).contains(member.name.as_str())
         });
-        let cooperation = behind.flat_map(|node| {
+        let key_server_flows = downstream_servers.flat_map(|node| {
             let flow = |name: &str, source_ports: &[u16], destination_ports: &[u16]| Flow {
                 name: format!("lab.{}-{name}", node.name),
                 action: None,
@@ -36,22 +36,22 @@ impl Provisioner<'_> {
                 protocol_number: None,
                 source: Some(Cidr(format!("{}/32", node.addresses.ipv4))),
                 destination: None,
-                source_ports: ranges(source_ports),
-                destination_ports: ranges(destination_ports),
+                source_ports: port_ranges(source_ports),
+                destination_ports: port_ranges(destination_ports),
             };
             [
-                flow("answers", &[COOPERATIVE_PORT, ADMIN_PORT], &[]),
-                flow("asks", &[], &[COOPERATIVE_PORT]),
+                flow("answers", &[RAFT_PORT, ADMIN_PORT], &[]),
+                flow("asks", &[], &[RAFT_PORT]),
             ]
         });
-        presets(resource, &surroundings)
+        preset_flows(resource, &environment)
             .into_iter()
-            .chain(cooperation)
+            .chain(key_server_flows)
             .collect()
     }
 }
 
-fn ranges(ports: &[u16]) -> Vec<PortRange> {
+fn port_ranges(ports: &[u16]) -> Vec<PortRange> {
     ports
         .iter()
         .map(|port| PortRange(port.to_string()))

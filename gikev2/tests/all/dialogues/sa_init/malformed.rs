@@ -2,15 +2,15 @@
 
 use std::net::SocketAddr;
 
-use gikev2::wire::message::write_clear;
+use gikev2::wire::message::write_unencrypted;
 use gikev2::wire::{Message, NotifyType, Payload};
 
-use super::{answer_to, clear_notify, opening_request};
+use super::{find_unencrypted_notify, response_to, sa_init_request};
 use crate::support::{Pair, member_config, server_config};
 
 #[test]
-fn an_unknown_critical_payload_is_named_and_an_uncritical_one_is_skipped() {
-    let request = opening_request(7);
+fn unknown_payload_is_reported_if_critical_and_skipped_otherwise() {
+    let request = sa_init_request(7);
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     for (critical, expected) in [(0x80, Some(vec![200])), (0x00, None)] {
         let mut pair = Pair::new(member_config(), server_config());
@@ -21,11 +21,11 @@ fn an_unknown_critical_payload_is_named_and_an_uncritical_one_is_skipped() {
         let length = u32::try_from(altered.len()).expect("short");
         altered[24..28].copy_from_slice(&length.to_be_bytes());
         pair.inject_to_server(source, &altered);
-        pair.collect();
-        let answer = answer_to(&pair, source);
-        let named = clear_notify(answer, NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
+        pair.drain_outputs();
+        let response = response_to(&pair, source);
+        let reported = find_unencrypted_notify(response, NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
             .map(|notify| notify.data);
-        assert_eq!(named, expected);
+        assert_eq!(reported, expected);
         assert_eq!(
             pair.server.ike_sa_counts().0,
             usize::from(expected.is_none())
@@ -34,9 +34,9 @@ fn an_unknown_critical_payload_is_named_and_an_uncritical_one_is_skipped() {
 }
 
 #[test]
-fn a_malformed_opening_gets_invalid_syntax_and_leaves_nothing() {
-    let request = Message::parse(&opening_request(7))
-        .map(|message| (message.header, message.clear))
+fn malformed_sa_init_gets_invalid_syntax_and_creates_no_state() {
+    let request = Message::parse(&sa_init_request(7))
+        .map(|message| (message.header, message.unencrypted))
         .expect("parses");
     let (header, payloads) = request;
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
@@ -48,40 +48,43 @@ fn a_malformed_opening_gets_invalid_syntax_and_leaves_nothing() {
         .collect();
     for bad in [doubled, without_nonce] {
         let mut pair = Pair::new(member_config(), server_config());
-        pair.inject_to_server(source, &write_clear(&header, &bad).expect("a message"));
-        pair.collect();
-        let answer = answer_to(&pair, source);
-        assert!(clear_notify(answer, NotifyType::INVALID_SYNTAX).is_some());
+        pair.inject_to_server(
+            source,
+            &write_unencrypted(&header, &bad).expect("a message"),
+        );
+        pair.drain_outputs();
+        let response = response_to(&pair, source);
+        assert!(find_unencrypted_notify(response, NotifyType::INVALID_SYNTAX).is_some());
         assert_eq!(pair.server.ike_sa_counts(), (0, 0));
     }
 }
 
 #[test]
 fn reordered_payloads_are_accepted() {
-    let opening = opening_request(7);
-    let message = Message::parse(&opening).expect("parses");
-    let reordered: Vec<Payload> = message.clear.iter().rev().cloned().collect();
+    let sa_init = sa_init_request(7);
+    let message = Message::parse(&sa_init).expect("parses");
+    let reordered: Vec<Payload> = message.unencrypted.iter().rev().cloned().collect();
     let mut pair = Pair::new(member_config(), server_config());
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     pair.inject_to_server(
         source,
-        &write_clear(&message.header, &reordered).expect("a message"),
+        &write_unencrypted(&message.header, &reordered).expect("a message"),
     );
     assert_eq!(pair.server.ike_sa_counts(), (1, 1));
 }
 
 #[test]
-fn truncated_openings_never_leave_state() {
-    let request = opening_request(7);
+fn truncated_sa_init_creates_no_state() {
+    let request = sa_init_request(7);
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     let mut pair = Pair::new(member_config(), server_config());
     for length in 0..request.len() {
-        let mut cut = request[..length].to_vec();
-        pair.inject_to_server(source, &cut);
+        let mut truncated = request[..length].to_vec();
+        pair.inject_to_server(source, &truncated);
         if length >= 28 {
             let claimed = u32::try_from(length).expect("short");
-            cut[24..28].copy_from_slice(&claimed.to_be_bytes());
-            pair.inject_to_server(source, &cut);
+            truncated[24..28].copy_from_slice(&claimed.to_be_bytes());
+            pair.inject_to_server(source, &truncated);
         }
     }
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));

@@ -5,75 +5,76 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gikev2::responder::RejectReason;
-use gikev2::wire::message::write_clear;
+use gikev2::wire::message::write_unencrypted;
 use gikev2::wire::{
     ExchangeType, Flags, Header, IkeSpi, Message, NotifyType, Payload, PayloadType, VendorId,
 };
 
-use super::{clear_notify, exchange, opening_request, openings};
+use super::{exchange, find_unencrypted_notify, sa_init_packets, sa_init_request};
 use crate::support::{Pair, member_address, member_config, server_config};
 
 #[test]
-fn under_load_a_cookie_is_demanded_and_then_honoured() {
+fn requires_and_accepts_cookie_under_load() {
     let mut server = server_config();
     server.limits.cookie_threshold = 0;
     let mut pair = Pair::new(member_config(), server);
-    pair.registered();
-    let openings = openings(&pair);
+    pair.expect_registration();
+    let packets = sa_init_packets(&pair);
     assert_eq!(
-        openings.len(),
+        packets.len(),
         4,
         "request, cookie, request with cookie, response"
     );
-    assert!(clear_notify(openings[1], NotifyType::COOKIE).is_some());
-    assert!(openings[1].payload.len() < openings[0].payload.len());
+    assert!(find_unencrypted_notify(packets[1], NotifyType::COOKIE).is_some());
+    assert!(packets[1].payload.len() < packets[0].payload.len());
     assert_eq!(
-        &openings[1].payload[8..16],
+        &packets[1].payload[8..16],
         [0; 8],
         "a stateless cookie response must have a zero responder SPI"
     );
-    let repeated = Message::parse(&openings[2].payload).expect("a message");
+    let retry = Message::parse(&packets[2].payload).expect("a message");
     assert!(
-        matches!(&repeated.clear[0], Payload::Notify(notify) if notify.notify_type == NotifyType::COOKIE)
+        matches!(&retry.unencrypted[0], Payload::Notify(notify) if notify.notify_type == NotifyType::COOKIE)
     );
-    let first = Message::parse(&openings[0].payload).expect("a message");
+    let first = Message::parse(&packets[0].payload).expect("a message");
     assert_eq!(
-        repeated.clear[1..],
-        first.clear[..],
+        retry.unencrypted[1..],
+        first.unencrypted[..],
         "the rest is identical"
     );
 }
 
 #[test]
-fn without_a_good_cookie_nothing_is_kept() {
+fn keeps_no_state_without_valid_cookie() {
     let mut server = server_config();
     server.limits.cookie_threshold = 0;
     let mut pair = Pair::new(member_config(), server);
-    pair.collect();
+    pair.drain_outputs();
     for seed in 0..50 {
         let source = SocketAddr::from(([203, 0, 113, seed], 848));
-        pair.inject_to_server(source, &opening_request(u64::from(seed) + 100));
+        pair.inject_to_server(source, &sa_init_request(u64::from(seed) + 100));
     }
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
 }
 
 #[test]
-fn a_busy_source_gets_cookies_while_others_do_not() {
+fn only_busy_source_is_asked_for_cookie() {
     let mut server = server_config();
     server.limits.cookie_threshold_per_source = 3;
     let mut pair = Pair::new(member_config(), server);
     let noisy = SocketAddr::from(([203, 0, 113, 9], 848));
     for seed in 100..120 {
-        pair.inject_to_server(noisy, &opening_request(seed));
+        pair.inject_to_server(noisy, &sa_init_request(seed));
     }
     assert_eq!(pair.server.ike_sa_counts(), (3, 3));
-    pair.registered();
+    pair.expect_registration();
     assert!(
         pair.wire
             .iter()
-            .filter(|sighting| sighting.remote == member_address())
-            .all(|sighting| {
-                exchange(sighting) != 34 || clear_notify(sighting, NotifyType::COOKIE).is_none()
+            .filter(|packet| packet.remote == member_address())
+            .all(|packet| {
+                exchange(packet) != 34
+                    || find_unencrypted_notify(packet, NotifyType::COOKIE).is_none()
             })
     );
 }
@@ -83,20 +84,20 @@ fn half_open_ike_sas_are_capped_and_expire() {
     let mut server = server_config();
     server.limits.cookie_threshold = 10_000;
     server.limits.cookie_threshold_per_source = 10_000;
-    server.limits.half_open = 40;
-    server.limits.half_open_per_source = 10;
+    server.limits.max_half_open = 40;
+    server.limits.max_half_open_per_source = 10;
     let mut pair = Pair::new(member_config(), server);
     for source in 0..10u8 {
         for request in 0..20u64 {
             let address = SocketAddr::from(([203, 0, 113, source], 848));
             pair.inject_to_server(
                 address,
-                &opening_request(1000 + u64::from(source) * 100 + request),
+                &sa_init_request(1000 + u64::from(source) * 100 + request),
             );
         }
     }
     assert_eq!(pair.server.ike_sa_counts(), (40, 40));
-    pair.collect();
+    pair.drain_outputs();
     assert!(
         pair.rejections()
             .iter()
@@ -108,26 +109,26 @@ fn half_open_ike_sas_are_capped_and_expire() {
 }
 
 #[test]
-fn no_answer_to_an_unproven_address_is_longer_than_its_request() {
+fn sa_init_response_is_no_longer_than_request() {
     for childless in [false, true] {
         let mut server = server_config();
         server.childless = childless;
         let mut pair = Pair::new(member_config(), server);
-        pair.registered();
-        let mut openings = pair.wire.iter().filter(|sighting| exchange(sighting) == 34);
-        let (request, answer) = (
-            openings.next().expect("a request"),
-            openings.next().expect("a response"),
+        pair.expect_registration();
+        let mut packets = pair.wire.iter().filter(|packet| exchange(packet) == 34);
+        let (request, response) = (
+            packets.next().expect("a request"),
+            packets.next().expect("a response"),
         );
-        assert!(answer.payload.len() <= request.payload.len());
+        assert!(response.payload.len() <= request.payload.len());
     }
 }
 
 #[test]
-fn a_repeated_opening_gets_the_identical_answer_and_no_second_ike_sa() {
+fn retransmitted_sa_init_gets_same_response_and_no_new_ike_sa() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.link.loss_percent = 100;
-    let request = opening_request(7);
+    let request = sa_init_request(7);
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     pair.inject_to_server(source, &request);
     for _ in 0..3 {
@@ -138,22 +139,22 @@ fn a_repeated_opening_gets_the_identical_answer_and_no_second_ike_sa() {
         }
         pair.run_for(Duration::from_millis(200));
     }
-    let answers: Vec<_> = pair
+    let responses: Vec<_> = pair
         .wire
         .iter()
-        .filter(|sighting| sighting.remote == source)
+        .filter(|packet| packet.remote == source)
         .collect();
-    assert_eq!(answers.len(), 4);
+    assert_eq!(responses.len(), 4);
     assert!(
-        answers
+        responses
             .iter()
-            .all(|answer| answer.payload == answers[0].payload)
+            .all(|response| response.payload == responses[0].payload)
     );
     assert_eq!(pair.server.ike_sa_counts().0, 1);
 }
 
 #[test]
-fn messages_for_unknown_ike_sas_are_answered_at_a_bounded_rate() {
+fn rate_limits_responses_for_unknown_ike_sas() {
     let mut pair = Pair::new(member_config(), server_config());
     let header = Header {
         initiator_spi: IkeSpi([1; 8]),
@@ -163,20 +164,21 @@ fn messages_for_unknown_ike_sas_are_answered_at_a_bounded_rate() {
         flags: Flags::new(true, false),
         message_id: 9,
     };
-    let stray = write_clear(&header, &[Payload::VendorId(VendorId::ours())]).expect("a message");
+    let stray =
+        write_unencrypted(&header, &[Payload::VendorId(VendorId::getvpn())]).expect("a message");
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     for _ in 0..100 {
         pair.inject_to_server(source, &stray);
     }
-    pair.collect();
-    let answers: Vec<_> = pair
+    pair.drain_outputs();
+    let responses: Vec<_> = pair
         .wire
         .iter()
-        .filter(|sighting| sighting.remote == source)
+        .filter(|packet| packet.remote == source)
         .collect();
-    assert_eq!(answers.len(), 10);
-    assert!(clear_notify(answers[0], NotifyType::INVALID_IKE_SPI).is_some());
-    let echoed = Message::parse(&answers[0].payload)
+    assert_eq!(responses.len(), 10);
+    assert!(find_unencrypted_notify(responses[0], NotifyType::INVALID_IKE_SPI).is_some());
+    let echoed = Message::parse(&responses[0].payload)
         .expect("a message")
         .header;
     assert_eq!(

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
-use gikev2::initiator::{Config, Purpose, RegistrationParameters};
+use gikev2::initiator::{Config, IkeSaPurpose, RegistrationParameters};
 use gikev2::wire::Identification;
 
 use super::Membership;
-use super::protocol::{Initiator, Position, Receiver};
+use super::protocol::{Initiator, Receiver, RekeyPosition};
 use super::session::Session;
 use crate::member::capabilities;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
@@ -18,21 +18,21 @@ use crate::member::settings::Protocol;
 
 /// Retransmission policy for the first round. It gives up after about 1.2 s, so that a dead key
 /// server barely delays startup. Later rounds wait longer, in case a key server is merely slow.
-const PATIENCE: RetransmissionPolicy = RetransmissionPolicy {
-    initial: Duration::from_millis(250),
-    maximum: Duration::from_secs(4),
-    repetitions: 2,
+const INITIAL_RETRANSMISSION_POLICY: RetransmissionPolicy = RetransmissionPolicy {
+    initial_timeout: Duration::from_millis(250),
+    max_timeout: Duration::from_secs(4),
+    max_retransmissions: 2,
 };
 
 /// Number of retransmissions added after each failed round.
-const MORE_PATIENCE: u32 = 2;
-const MOST_REPETITIONS: u32 = 8;
+const EXTRA_RETRANSMISSIONS_PER_ROUND: u32 = 2;
+const MAX_RETRANSMISSIONS: u32 = 8;
 
 impl Membership {
     /// Returns the key server for which the membership needs a local address. The caller responds
     /// with [`Membership::handle_connect`] or [`Membership::handle_unreachable`].
     pub fn poll_connect(&self) -> Option<SocketAddr> {
-        self.wanted
+        self.pending_connect
     }
 
     /// Starts a registration from the address `local` with the key server at `remote`.
@@ -43,12 +43,12 @@ impl Membership {
         remote: SocketAddr,
         entropy: &mut dyn Entropy,
     ) {
-        if self.wanted != Some(remote) {
+        if self.pending_connect != Some(remote) {
             return;
         }
-        self.wanted = None;
-        self.telling = self.keys.untold();
-        self.asked_at = self.rekey_position();
+        self.pending_connect = None;
+        self.reported_teks = self.keys.unreported_spis();
+        self.position_at_attempt = self.rekey_position();
         let initiator = match &self.settings.protocol {
             Protocol::GIkev2 => {
                 let config = self.initiator_config();
@@ -72,11 +72,11 @@ impl Membership {
             local,
             registering: true,
             reused: false,
-            probe: None,
+            next_probe: None,
             offered: Vec::new(),
         });
-        self.announce_attempt(remote);
-        self.handle_session(now, entropy);
+        self.emit_attempt_started(remote);
+        self.drain_session(now, entropy);
     }
 
     /// Fails the attempt because the key server `remote` is unreachable, for example because there
@@ -88,8 +88,8 @@ impl Membership {
         cause: &str,
         entropy: &mut dyn Entropy,
     ) {
-        if self.wanted == Some(remote) {
-            self.wanted = None;
+        if self.pending_connect == Some(remote) {
+            self.pending_connect = None;
             let kind = FailureKind::KeyServerUnreachable;
             self.fail_attempt(now, remote, kind, cause.to_owned(), entropy);
         }
@@ -105,8 +105,8 @@ impl Membership {
         if reason != RegistrationReason::Retry {
             self.servers.restart();
         }
-        self.telling = self.keys.untold();
-        self.asked_at = self.rekey_position();
+        self.reported_teks = self.keys.unreported_spis();
+        self.position_at_attempt = self.rekey_position();
         let parameters = self.registration_parameters();
         if let Some(session) = &mut self.session
             && let Some(ike_sa) = session.ike_sa()
@@ -116,15 +116,15 @@ impl Membership {
             session.registering = true;
             session.reused = true;
             let key_server = session.key_server;
-            self.announce_attempt(key_server);
-            self.handle_session(now, entropy);
+            self.emit_attempt_started(key_server);
+            self.drain_session(now, entropy);
             return;
         }
         self.session = None;
-        self.wanted = self.servers.current();
+        self.pending_connect = self.servers.current();
     }
 
-    fn announce_attempt(&mut self, key_server: SocketAddr) {
+    fn emit_attempt_started(&mut self, key_server: SocketAddr) {
         self.events.push_back(MemberEventKind::RegistrationStarted {
             key_server,
             protocol: self.settings.protocol.kind(),
@@ -133,7 +133,7 @@ impl Membership {
     }
 
     /// Returns the current position in the rekey sequence, or `None` without a Rekey SA.
-    pub(super) fn rekey_position(&self) -> Option<Position> {
+    pub(super) fn rekey_position(&self) -> Option<RekeyPosition> {
         self.receiver.as_ref().and_then(Receiver::position)
     }
 
@@ -148,9 +148,9 @@ impl Membership {
             // Receive-only members request Sender-IDs too, because they need the Sender-ID width to
             // distinguish senders.
             sender_ids: Some(self.settings.queues.count().into()),
-            acknowledges: true,
+            supports_rekey_acks: true,
             used_traffic_keys: self
-                .telling
+                .reported_teks
                 .iter()
                 .map(|spi| gikev2::wire::Spi(spi.0))
                 .collect(),
@@ -162,24 +162,24 @@ impl Membership {
             self.settings.identity.clone(),
             self.settings.duplicate_credentials(),
             self.settings.key_server_identities.clone(),
-            Purpose::Registration(self.registration_parameters()),
+            IkeSaPurpose::Registration(self.registration_parameters()),
         );
         config.proposals = self.settings.proposals.clone();
-        config.third_party_capabilities = capabilities::for_third_parties();
+        config.third_party_capabilities = capabilities::third_party_proposals();
         config.nat_traversal = self.settings.nat_traversal;
-        config.retransmission = self.patience();
+        config.retransmission = self.retransmission_policy();
         config
     }
 
-    pub(super) fn patience(&self) -> RetransmissionPolicy {
+    pub(super) fn retransmission_policy(&self) -> RetransmissionPolicy {
         RetransmissionPolicy {
-            repetitions: self
+            max_retransmissions: self
                 .servers
-                .rounds()
-                .saturating_mul(MORE_PATIENCE)
-                .saturating_add(PATIENCE.repetitions)
-                .min(MOST_REPETITIONS),
-            ..PATIENCE
+                .failed_rounds()
+                .saturating_mul(EXTRA_RETRANSMISSIONS_PER_ROUND)
+                .saturating_add(INITIAL_RETRANSMISSION_POLICY.max_retransmissions)
+                .min(MAX_RETRANSMISSIONS),
+            ..INITIAL_RETRANSMISSION_POLICY
         }
     }
 
@@ -193,30 +193,35 @@ impl Membership {
         cause: String,
         entropy: &mut dyn Entropy,
     ) {
-        self.note_failure(key_server, kind, cause);
+        self.record_failure(key_server, kind, cause);
         if self
             .servers
             .advance(kind != FailureKind::KeyServerUnreachable)
         {
-            self.wanted = self.servers.current();
+            self.pending_connect = self.servers.current();
         } else {
-            let wait = self.back_off.wait(entropy);
-            self.wait_before_retry(now, wait);
+            let wait = self.back_off.next_delay(entropy);
+            self.schedule_retry(now, wait);
         }
     }
 
     /// Records that this member cannot enforce the group's policy. Retries only after a long delay,
     /// because every key server would send the same policy.
-    pub(super) fn give_up_for_now(&mut self, now: Instant, key_server: SocketAddr, cause: String) {
+    pub(super) fn fail_with_unusable_policy(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        cause: String,
+    ) {
         self.events.push_back(MemberEventKind::PolicyUnusable {
             cause: cause.clone(),
         });
-        self.note_failure(key_server, FailureKind::PolicyUnusable, cause);
-        self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
+        self.record_failure(key_server, FailureKind::PolicyUnusable, cause);
+        self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
     /// Schedules a registration after a random delay, for triggers that affect all members at once.
-    pub(super) fn register_soon(
+    pub(super) fn register_with_jitter(
         &mut self,
         now: Instant,
         reason: RegistrationReason,
@@ -227,13 +232,13 @@ impl Membership {
     }
 
     /// Schedules the next attempt to start after `wait`.
-    pub(super) fn wait_before_retry(&mut self, now: Instant, wait: Duration) {
+    pub(super) fn schedule_retry(&mut self, now: Instant, wait: Duration) {
         self.next_attempt = Some((now + wait, RegistrationReason::Retry));
         self.events.push_back(MemberEventKind::Waiting { wait });
     }
 
     /// Records a failed attempt in the statistics and emits an event.
-    pub(super) fn note_failure(
+    pub(super) fn record_failure(
         &mut self,
         key_server: SocketAddr,
         kind: FailureKind,

@@ -13,18 +13,18 @@ impl Membership {
     pub(in crate::member) fn handle_clone(&mut self, now: Instant) {
         self.keys.clear();
         self.receiver = None;
-        self.rekey_soft = None;
-        self.time_question = None;
+        self.kek_soft_expiry = None;
+        self.time_query = None;
         self.transmits.clear();
-        self.settle(now);
-        self.start_over(now, RegistrationReason::Cloned);
+        self.refresh_keys_and_rules(now);
+        self.restart_registration(now, RegistrationReason::Cloned);
     }
 
     /// Re-registers after a suspension, so that a possible clone gets its own Sender-IDs. The
     /// current keys stay in use meanwhile, because most suspended hosts are not clones.
-    pub(in crate::member) fn handle_standstill(&mut self, now: Instant) {
+    pub(in crate::member) fn handle_suspension(&mut self, now: Instant) {
         if self.registered.is_some() {
-            self.start_over(now, RegistrationReason::StoodStill);
+            self.restart_registration(now, RegistrationReason::Suspended);
         }
     }
 }

@@ -11,27 +11,27 @@ use std::time::{Duration, Instant};
 
 use gdoi::initiator::{Config, Event, InitiatorError};
 use gdoi::push::PushError;
-use gdoi::push::receiver::{Accepted, Received};
-use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic};
+use gdoi::push::receiver::{AcceptedPush, PushOutcome};
+use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, TekSelector};
 use gikev2::Entropy;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gikev2::exchange::delivery::Deletes;
-use gikev2::initiator::{NatTraversal, Refusal};
+use gikev2::initiator::{NatTraversal, RegistrationRejection};
 use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 use gikev2::wire::{Direction, GroupSecurityAssociation};
 
 use super::Membership;
 use super::protocol::{Initiator, Receiver, Registration};
-use super::rekeying::Update;
+use super::rekeying::RekeyUpdate;
 use crate::esp::Spi;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
-use crate::member::settings::GdoiNames;
+use crate::member::settings::GdoiIdentities;
 
 impl Membership {
     /// Returns the GDOI initiator configuration, or `None` if the certificate cannot be used with
     /// GDOI.
-    pub(super) fn gdoi_config(&self, names: &GdoiNames) -> Option<Config> {
+    pub(super) fn gdoi_config(&self, names: &GdoiIdentities) -> Option<Config> {
         let (settings, group) = (&self.settings, names.group.clone());
         let mut config = match &settings.credentials {
             Credentials::PreSharedKey(key) => Config::new(key.duplicate(), group),
@@ -40,11 +40,11 @@ impl Membership {
                 Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
             }
         };
-        let traverses = settings.nat_traversal != NatTraversal::Disabled;
-        config.nat_traversal_port = traverses.then_some(NAT_TRAVERSAL_PORT);
+        let nat_traversal = settings.nat_traversal != NatTraversal::Disabled;
+        config.nat_traversal_port = nat_traversal.then_some(NAT_TRAVERSAL_PORT);
         config.identity.clone_from(&names.member);
         config.key_server_identities.clone_from(&names.key_servers);
-        config.retransmission = self.patience();
+        config.retransmission = self.retransmission_policy();
         Some(config)
     }
 
@@ -57,39 +57,41 @@ impl Membership {
     ) {
         match event {
             Event::Policy(policy) => {
-                let Some(lack) = convert::lacks(&policy).next() else {
+                let Some(unsupported) = convert::unsupported_teks(&policy).next() else {
                     return self.accept_offer(now, &policy, entropy);
                 };
-                self.end_phase1(entropy);
-                self.hold_back_traffic(now, traffic(&policy).collect());
-                self.give_up_for_now(now, key_server, lack.to_string());
+                self.close_phase1(entropy);
+                self.block_gdoi_traffic(now, traffic(&policy).collect());
+                self.fail_with_unusable_policy(now, key_server, unsupported.to_string());
             }
             Event::Registered(registration) => {
                 let kek = registration.policy.kek.iter();
-                let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
+                let numbers: Vec<u16> =
+                    kek.flat_map(|kek| kek.ignored_attributes.clone()).collect();
                 if !numbers.is_empty() {
                     self.events
                         .push_back(MemberEventKind::AttributesIgnored { numbers });
                 }
-                let gsa = convert::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
+                let gsa =
+                    convert::to_gsa(&registration.policy, registration.keys.sender_ids.as_ref());
                 self.handle_registered(now, Registration::Gdoi(registration, gsa), entropy);
             }
-            Event::Refused(notified) => {
-                self.end_phase1(entropy);
-                self.handle_notified(now, key_server, notified, entropy);
+            Event::Rejected(notified) => {
+                self.close_phase1(entropy);
+                self.handle_error_notification(now, key_server, notified, entropy);
             }
             Event::Failed(error) => {
                 let offered = self.session.take().map(|session| session.offered);
                 let unprotected = match &error {
-                    InitiatorError::Policy(_, named) => named.clone(),
-                    InitiatorError::Keys(_) => offered.unwrap_or_default(),
+                    InitiatorError::InvalidPolicy(_, named) => named.clone(),
+                    InitiatorError::InvalidKeys(_) => offered.unwrap_or_default(),
                     _ => {
-                        let (kind, cause) = (kind(&error), error.to_string());
+                        let (kind, cause) = (failure_kind(&error), error.to_string());
                         return self.fail_attempt(now, key_server, kind, cause, entropy);
                     }
                 };
-                self.hold_back_traffic(now, unprotected);
-                self.give_up_for_now(now, key_server, error.to_string());
+                self.block_gdoi_traffic(now, unprotected);
+                self.fail_with_unusable_policy(now, key_server, error.to_string());
             }
             Event::Deleted => {
                 if self.session.take().is_some_and(|it| it.registering) {
@@ -112,7 +114,7 @@ impl Membership {
     }
 
     /// Deletes the phase 1 SA, so that the key server stops waiting for this member.
-    fn end_phase1(&mut self, entropy: &mut dyn Entropy) {
+    fn close_phase1(&mut self, entropy: &mut dyn Entropy) {
         if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
             initiator.close(entropy);
             self.transmits
@@ -120,16 +122,16 @@ impl Membership {
         }
     }
 
-    fn handle_notified(
+    fn handle_error_notification(
         &mut self,
         now: Instant,
         key_server: SocketAddr,
         notified: NotifyType,
         entropy: &mut dyn Entropy,
     ) {
-        let refusal = match notified {
-            NotifyType::INVALID_ID_INFORMATION => Refusal::InvalidGroupId,
-            NotifyType::AUTHENTICATION_FAILED => Refusal::AuthorizationFailed,
+        let rejection = match notified {
+            NotifyType::INVALID_ID_INFORMATION => RegistrationRejection::InvalidGroupId,
+            NotifyType::AUTHENTICATION_FAILED => RegistrationRejection::AuthorizationFailed,
             _ => {
                 let kind = match notified {
                     NotifyType::NO_PROPOSAL_CHOSEN => FailureKind::NoCommonAlgorithms,
@@ -139,12 +141,12 @@ impl Membership {
                 return self.fail_attempt(now, key_server, kind, cause, entropy);
             }
         };
-        self.handle_refused(now, key_server, refusal, entropy);
+        self.handle_rejection(now, key_server, rejection, entropy);
     }
 
-    fn hold_back_traffic(&mut self, now: Instant, traffic: Vec<Traffic>) {
+    fn block_gdoi_traffic(&mut self, now: Instant, traffic: Vec<TekSelector>) {
         if !traffic.is_empty() {
-            self.hold_back(now, Some(&convert::to_protect(traffic)));
+            self.block_rejected_flows(now, Some(&convert::blocking_gsa(traffic)));
         }
     }
 
@@ -159,21 +161,21 @@ impl Membership {
             return None;
         };
         match receiver.handle(now, message) {
-            Ok(Received::Accepted(mut accepted)) => {
+            Ok(PushOutcome::Accepted(mut accepted)) => {
                 let acknowledgement = accepted.acknowledgement.take();
                 self.apply_push(now, *accepted, entropy);
                 acknowledgement
             }
-            Ok(Received::Duplicate { acknowledgement }) => {
-                self.note_repeated_rekey();
+            Ok(PushOutcome::Duplicate { acknowledgement }) => {
+                self.record_duplicate_rekey();
                 acknowledgement
             }
             Err(error) => {
-                let refused = receiver.take_refused_traffic();
-                self.hold_back_traffic(now, refused);
-                self.note_refused_rekey(error.label(), error.to_string());
+                let rejected = receiver.take_rejected_traffic();
+                self.block_gdoi_traffic(now, rejected);
+                self.record_rejected_rekey(error.label(), error.to_string());
                 if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
-                    self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+                    self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }
                 None
             }
@@ -181,21 +183,21 @@ impl Membership {
     }
 
     /// Applies the supported parts of a GROUPKEY-PUSH and blocks the traffic of unsupported TEKs.
-    fn apply_push(&mut self, now: Instant, push: Accepted, entropy: &mut dyn Entropy) {
+    fn apply_push(&mut self, now: Instant, push: AcceptedPush, entropy: &mut dyn Entropy) {
         let keys = push.keys.teks.into_iter();
         let data: Vec<_> = keys.map(|key| (key.spi, key.encryption)).collect();
-        let mut lacks = Vec::new();
+        let mut errors = Vec::new();
         let mut unprotected = Vec::new();
         let gsa = push.policy.map(|mut policy| {
-            lacks.extend(convert::lacks(&policy));
-            let lacking = |spi| lacks.iter().any(|lack| lack.spi == Spi(spi));
-            let refused = policy.teks.extract_if(.., |tek| lacking(tek.spi.0));
-            unprotected.extend(refused.map(|tek| Traffic::from(&tek)));
+            errors.extend(convert::unsupported_teks(&policy));
+            let is_unsupported = |spi| errors.iter().any(|error| error.spi == Spi(spi));
+            let rejected = policy.teks.extract_if(.., |tek| is_unsupported(tek.spi.0));
+            unprotected.extend(rejected.map(|tek| TekSelector::from(&tek)));
             // Skip known TEKs whose policy was resent without a key.
-            let keyed = |spi| data.iter().any(|(known, _)| *known == spi);
+            let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
-            teks.retain(|tek| keyed(tek.spi) || !self.knew(Spi(tek.spi.0)));
-            self.as_change(now, convert::gsa(&policy, None), entropy)
+            teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
+            self.complete_push_policy(now, convert::to_gsa(&policy, None), entropy)
         });
         // A reset deletes all TEKs because a router might use them with its next Sender-ID. This
         // member tracks Sender-IDs per key, so it can keep the TEKs.
@@ -203,7 +205,7 @@ impl Membership {
         if reset {
             self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
         }
-        let update = Update {
+        let update = RekeyUpdate {
             message_id: push.sequence,
             gsa,
             data,
@@ -214,16 +216,16 @@ impl Membership {
                 excluded: push.deletes.no_kek,
             },
         };
-        self.apply(now, update, entropy);
-        self.hold_back_traffic(now, unprotected);
-        if let Some(lack) = lacks.first() {
-            self.reject_policy(now, lack, entropy);
+        self.apply_rekey(now, update, entropy);
+        self.block_gdoi_traffic(now, unprotected);
+        if let Some(error) = errors.first() {
+            self.reject_policy(now, error, entropy);
         }
     }
 
     /// Completes the policy of a GROUPKEY-PUSH from the current policy. A push carries only
     /// changes, and its direction applies only to its own TEKs.
-    fn as_change(
+    fn complete_push_policy(
         &mut self,
         now: Instant,
         mut gsa: GroupSecurityAssociation,
@@ -233,34 +235,34 @@ impl Membership {
         let seconds = |delay: Duration| u16::try_from(delay.as_secs()).ok();
         let (activation, deactivation) =
             (self.policy.activation_delay, self.policy.deactivation_delay);
-        let stated = &mut group_wide.activation_delay_seconds;
-        *stated = stated.or(seconds(activation));
-        let stated = &mut group_wide.deactivation_delay_seconds;
-        *stated = stated.or(deactivation.and_then(seconds));
+        let field = &mut group_wide.activation_delay_seconds;
+        *field = field.or(seconds(activation));
+        let field = &mut group_wide.deactivation_delay_seconds;
+        *field = field.or(deactivation.and_then(seconds));
         if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
             // Receive-only may not apply to the group's other flows, which would then leave
             // unencrypted. Re-register to get the policy for all flows.
             group_wide.direction = None;
-            self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+            self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
         }
         gsa
     }
 }
 
-fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = Traffic> {
-    policy.teks.iter().map(Traffic::from)
+fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = TekSelector> {
+    policy.teks.iter().map(TekSelector::from)
 }
 
 /// Classifies a GDOI failure. Key servers usually fail silently, so the cause is inferred from
 /// which message timed out.
-fn kind(error: &InitiatorError) -> FailureKind {
-    if let InitiatorError::KeyServerProof(_) = error {
+fn failure_kind(error: &InitiatorError) -> FailureKind {
+    if let InitiatorError::KeyServerAuth(_) = error {
         return FailureKind::AuthenticationFailed;
     }
-    let InitiatorError::NoAnswer {
+    let InitiatorError::NoResponse {
         exchange,
         message,
-        notified,
+        error_notify: notified,
     } = *error
     else {
         return FailureKind::ProtocolError;

@@ -11,13 +11,13 @@ use gikev2::{Entropy, Transmit};
 use super::Membership;
 
 /// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
-const INTERVAL: Duration = Duration::from_secs(20);
+const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Interval between IKE SA liveness checks. It is longer than the time for which a key server keeps
 /// an unneeded IKE SA.
-pub(super) const LIVENESS: Duration = Duration::from_secs(20);
+pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
-const PAYLOAD: [u8; 1] = [0xff];
+const NAT_KEEPALIVE_PAYLOAD: [u8; 1] = [0xff];
 
 /// Source address and timer for NAT keepalives.
 pub(super) struct KeepAlive {
@@ -28,10 +28,10 @@ pub(super) struct KeepAlive {
 impl Membership {
     /// Enables NAT keepalives if the registration used local port 4500. That is the case if NAT was
     /// detected, or if the settings or the key server's port force NAT traversal.
-    pub(super) fn note_path(&mut self, now: Instant, local: SocketAddr) {
+    pub(super) fn update_keep_alive(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then(|| KeepAlive {
             local,
-            due: now + INTERVAL,
+            due: now + NAT_KEEPALIVE_INTERVAL,
         });
     }
 
@@ -39,33 +39,33 @@ impl Membership {
     /// membership depends on the IKE SA.
     pub(super) fn probe_key_server(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session
-            && session.probe.is_some_and(|due| due <= now)
+            && session.next_probe.is_some_and(|due| due <= now)
         {
-            session.probe = Some(now + LIVENESS);
+            session.next_probe = Some(now + LIVENESS_INTERVAL);
             // If another request is in flight, its response serves as the liveness check.
             if let Some(ike_sa) = session.ike_sa() {
                 ike_sa.probe(now, entropy);
             }
-            self.handle_session(now, entropy);
+            self.drain_session(now, entropy);
         }
     }
 
     /// Sends NAT keepalives to all key servers if they are due.
-    pub(super) fn keep_path_open(&mut self, now: Instant) {
+    pub(super) fn send_keep_alives(&mut self, now: Instant) {
         let Some(keep_alive) = &mut self.keep_alive else {
             return;
         };
         if now < keep_alive.due {
             return;
         }
-        keep_alive.due = now + INTERVAL;
+        keep_alive.due = now + NAT_KEEPALIVE_INTERVAL;
         let local = keep_alive.local;
         for key_server in &self.settings.key_servers {
             if key_server.is_ipv4() == local.is_ipv4() {
                 self.transmits.push_back(Transmit {
                     local,
                     remote: SocketAddr::new(key_server.ip(), NAT_TRAVERSAL_PORT),
-                    payload: PAYLOAD.to_vec(),
+                    payload: NAT_KEEPALIVE_PAYLOAD.to_vec(),
                 });
             }
         }

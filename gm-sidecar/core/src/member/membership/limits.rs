@@ -8,7 +8,7 @@ use gikev2::Entropy;
 use super::Membership;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
-use crate::member::traffic_keys::Sealed;
+use crate::member::traffic_keys::SealedTotals;
 
 impl Membership {
     /// Handles ESP packets with an unknown SPI for this group's addresses.
@@ -16,50 +16,50 @@ impl Membership {
     /// Such packets are unauthenticated, so the registrations they trigger are rate-limited with
     /// exponential backoff.
     pub fn handle_unknown_spi(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.register_when_due(now, RegistrationReason::UnknownSpi, entropy);
+        self.register_rate_limited(now, RegistrationReason::UnknownSpi, entropy);
     }
 
     /// Re-registers because most of the group's packets fall outside the pseudotime window.
     pub(in crate::member) fn handle_time_skew(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self.pseudotime.get().is_some() && self.keys.uses_time() {
-            self.register_when_due(now, RegistrationReason::TimeSkew, entropy);
+        if self.pseudotime.get().is_some() && self.keys.uses_time_window() {
+            self.register_rate_limited(now, RegistrationReason::TimeSkew, entropy);
         }
     }
 
     /// Schedules a registration for a trigger that remote hosts control. Enforces a minimum
     /// interval that doubles each time.
-    fn register_when_due(
+    fn register_rate_limited(
         &mut self,
         now: Instant,
         reason: RegistrationReason,
         entropy: &mut dyn Entropy,
     ) {
-        let gate = &mut self.unknown_spi;
+        let limiter = &mut self.unknown_spi;
         let recent = self
             .registered
             .as_ref()
-            .is_none_or(|last| now.saturating_duration_since(last.at) < gate.interval);
-        if recent || gate.not_before.is_some_and(|at| now < at) {
+            .is_none_or(|last| now.saturating_duration_since(last.at) < limiter.interval);
+        if recent || limiter.not_before.is_some_and(|at| now < at) {
             return;
         }
-        gate.not_before = Some(now + gate.interval);
-        gate.interval = gate
+        limiter.not_before = Some(now + limiter.interval);
+        limiter.interval = limiter
             .interval
             .saturating_mul(2)
             .min(Duration::from_secs(600));
-        self.register_soon(now, reason, entropy);
+        self.register_with_jitter(now, reason, entropy);
     }
 
     /// Handles a Sender-ID that is running out of IVs for the SAs in `exhausted`.
     ///
     /// Switches to the next granted Sender-ID, or re-registers for a new Sender-ID. Does nothing
     /// unless one of the SAs uses the Sender-IDs of the latest registration.
-    pub fn handle_sender_id_exhausted(&mut self, now: Instant, scarce: &[Spi]) {
-        let helps = |spi: &Spi| self.keys.seals_with_last_grant(*spi);
-        if !scarce.iter().any(helps) {
+    pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
+        let uses_last_grant = |spi: &Spi| self.keys.seals_with_last_grant(*spi);
+        if !exhausted.iter().any(uses_last_grant) {
             return;
         }
-        if self.keys.pass_over_first_sender_id() {
+        if self.keys.discard_first_sender_id() {
             self.changed = true;
             return;
         }
@@ -70,26 +70,26 @@ impl Membership {
     ///
     /// A TEK near its limit is reported once to a key server, which then rolls the group over to
     /// the next TEK. If the next TEK is already staged, this member switches to it early.
-    pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, Sealed)]) {
+    pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, SealedTotals)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {
             let Some(volume) = self.keys.observe_sealed(*spi, *sealed, now, delay) else {
                 continue;
             };
-            let ahead = self.keys.go_ahead(*spi, now, delay);
-            if ahead {
-                self.settle(now);
+            let switches_early = self.keys.activate_successor_early(*spi, now, delay);
+            if switches_early {
+                self.refresh_keys_and_rules(now);
             }
             self.events.push_back(MemberEventKind::VolumeNearlyUsed {
                 spi: *spi,
-                octets: sealed.octets,
+                bytes: sealed.bytes,
                 limit: volume.limit,
-                ahead,
+                switches_early,
             });
         }
         if self.registered.is_some()
             && self.next_attempt.is_none()
-            && !self.keys.untold().is_empty()
+            && !self.keys.unreported_spis().is_empty()
         {
             self.request_registration(now, RegistrationReason::TrafficKeyVolume, Duration::ZERO);
         }
@@ -99,7 +99,7 @@ impl Membership {
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.keys.soft_expiry()) {
             self.request_registration(now, RegistrationReason::TrafficKeyExpiry, Duration::ZERO);
-        } else if due(self.rekey_soft) {
+        } else if due(self.kek_soft_expiry) {
             self.request_registration(now, RegistrationReason::RekeyKeyExpiry, Duration::ZERO);
         }
     }

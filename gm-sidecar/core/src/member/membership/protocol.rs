@@ -140,37 +140,47 @@ impl Registration {
     ///
     /// The receiver keeps its existing state if the registration comes from the same key servers
     /// and they have not rolled back (`behind`). On error, `receiver` is unchanged.
-    pub(super) fn hand_over(
+    pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
         receiver: &mut Option<Receiver>,
         behind: bool,
     ) -> Result<(), String> {
-        let goes_on = self.has_rekey_sa() && !behind;
+        let keep_receiver = self.has_rekey_sa() && !behind;
         match (self, &mut *receiver) {
-            (Self::GIkev2(it), Some(Receiver::GIkev2(known))) if goes_on => {
-                known.handle_registration(now, it).map_err(text)?;
+            (Self::GIkev2(it), Some(Receiver::GIkev2(known))) if keep_receiver => {
+                known
+                    .handle_registration(now, it)
+                    .map_err(error_to_string)?;
             }
             // Keep the receiver only for a known KEK. Key servers with different KEKs may be
             // independent, so the new Sender-IDs could collide with other members' IDs under TEKs
             // pushed by the previous key servers.
-            (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known))) if goes_on && known.knows(it) => {
-                known.handle_registration(now, it).map_err(text)?;
+            (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known)))
+                if keep_receiver && known.has_kek_of(it) =>
+            {
+                known.apply_registration(now, it).map_err(error_to_string)?;
             }
             (Self::GIkev2(it), _) => {
                 let new = gikev2::rekey::receiver::Receiver::from_registration(now, it);
-                *receiver = new.map_err(text)?.map(Box::new).map(Receiver::GIkev2);
+                *receiver = new
+                    .map_err(error_to_string)?
+                    .map(Box::new)
+                    .map(Receiver::GIkev2);
             }
             (Self::Gdoi(it, ..), _) => {
                 let new = gdoi::push::receiver::Receiver::from_registration(now, it);
-                *receiver = new.map_err(text)?.map(Box::new).map(Receiver::Gdoi);
+                *receiver = new
+                    .map_err(error_to_string)?
+                    .map(Box::new)
+                    .map(Receiver::Gdoi);
             }
         }
         Ok(())
     }
 }
 
-fn text(error: impl ToString) -> String {
+fn error_to_string(error: impl ToString) -> String {
     error.to_string()
 }
 
@@ -182,22 +192,22 @@ pub(super) enum Receiver {
 
 /// A position in the group's sequence of rekeys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Position {
-    GIkev2(gikev2::rekey::receiver::Position),
-    Gdoi(gdoi::push::receiver::Position),
+pub(super) enum RekeyPosition {
+    GIkev2(gikev2::rekey::receiver::RekeyPosition),
+    Gdoi(gdoi::push::receiver::RekeyPosition),
 }
 
 impl Receiver {
     /// Returns whether a rekey message (without the non-ESP marker) belongs to one of these Rekey
     /// SAs.
     pub(super) fn owns(&self, message: &[u8]) -> bool {
-        self.speaks(message) && either!(self, it => it.owns(message))
+        self.matches_protocol(message) && either!(self, it => it.matches_message(message))
     }
 
     /// Returns whether `message` uses this receiver's protocol. A group may send both G-IKEv2 and
     /// GDOI rekeys to one multicast address.
-    pub(super) fn speaks(&self, message: &[u8]) -> bool {
-        matches!(self, Self::Gdoi(_)) == gdoi::wire::is_message(message)
+    pub(super) fn matches_protocol(&self, message: &[u8]) -> bool {
+        matches!(self, Self::Gdoi(_)) == gdoi::wire::is_gdoi_message(message)
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
@@ -211,15 +221,15 @@ impl Receiver {
     /// Returns the expiry time of the newest active Rekey SA.
     pub(super) fn expires(&self) -> Option<Instant> {
         match self {
-            Self::GIkev2(it) => it.expires(),
-            Self::Gdoi(it) => it.current().map(|(_, end)| end),
+            Self::GIkev2(it) => it.expires_at(),
+            Self::Gdoi(it) => it.active_kek().map(|(_, end)| end),
         }
     }
 
-    pub(super) fn position(&self) -> Option<Position> {
+    pub(super) fn position(&self) -> Option<RekeyPosition> {
         match self {
-            Self::GIkev2(it) => it.position().map(Position::GIkev2),
-            Self::Gdoi(it) => it.progress().map(Position::Gdoi),
+            Self::GIkev2(it) => it.position().map(RekeyPosition::GIkev2),
+            Self::Gdoi(it) => it.progress().map(RekeyPosition::Gdoi),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::member::settings::GroupSettings;
 
 /// Maximum time for which a deleted group's keys stay in use while the member waits for keys from
 /// the recreated group.
-const LAST_USE: Duration = Duration::from_secs(30);
+const DELETED_GROUP_KEY_GRACE: Duration = Duration::from_secs(30);
 
 impl Membership {
     /// Applies new `settings` for the same group. Returns whether they trigger an immediate
@@ -29,42 +29,46 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) -> bool {
         let old = &self.settings;
-        let renamed = old.identity != settings.identity || old.protocol != settings.protocol;
-        let moved = old.key_servers != settings.key_servers;
-        let opens_otherwise =
+        let identity_changed =
+            old.identity != settings.identity || old.protocol != settings.protocol;
+        let servers_changed = old.key_servers != settings.key_servers;
+        let ike_settings_changed =
             old.proposals != settings.proposals || old.nat_traversal != settings.nat_traversal;
-        let proven_otherwise = !same_credentials(&old.credentials, &settings.credentials);
-        let certified = matches!(settings.credentials, Credentials::Certificate(_));
-        let helps = moved
-            || opens_otherwise
+        let credentials_changed = !same_credentials(&old.credentials, &settings.credentials);
+        let uses_certificate = matches!(settings.credentials, Credentials::Certificate(_));
+        let may_fix_registration = servers_changed
+            || ike_settings_changed
             || old.key_server_identities != settings.key_server_identities
-            || proven_otherwise;
-        let applies = old.bypass != settings.bypass || old.direction != settings.direction;
-        if renamed {
+            || credentials_changed;
+        let policy_changed = old.bypass != settings.bypass || old.direction != settings.direction;
+        if identity_changed {
             // Leave the group, so that the key server can remove the old identity.
             self.leave(now, entropy);
         }
         self.settings = settings;
-        if opens_otherwise && !self.is_registering() {
+        if ike_settings_changed && !self.is_registering() {
             // Drop the established IKE SA, which would keep its old algorithms and ports.
             self.session = None;
         }
-        self.changed |= applies;
-        if moved {
+        self.changed |= policy_changed;
+        if servers_changed {
             self.servers = KeyServerList::new(self.settings.key_servers.clone());
         }
-        if renamed || self.is_distrusted() || (helps && self.is_waiting_in_vain()) {
-            self.start_over(now, RegistrationReason::Reconfigured);
+        if identity_changed
+            || self.is_key_server_untrusted()
+            || (may_fix_registration && self.is_unregistered_or_failing())
+        {
+            self.restart_registration(now, RegistrationReason::Reconfigured);
             return true;
         }
-        if proven_otherwise && certified {
+        if credentials_changed && uses_certificate {
             // Drop any established or pending IKE SA, because it authenticates with the old
             // certificate.
             self.session = None;
-            self.wanted = None;
+            self.pending_connect = None;
             // Re-register, because the key server excludes the member when the old certificate
             // expires. Add jitter, because many members may renew at once.
-            self.register_soon(now, RegistrationReason::CertificateRenewed, entropy);
+            self.register_with_jitter(now, RegistrationReason::CertificateRenewed, entropy);
         }
         false
     }
@@ -74,31 +78,31 @@ impl Membership {
     /// The policy stays active and the member re-registers immediately. The old keys may be the
     /// reason for the deletion, so they are removed when the registration succeeds, or after a
     /// short grace period.
-    pub fn begin_anew(&mut self, now: Instant) {
-        self.made_anew = true;
+    pub fn handle_group_recreated(&mut self, now: Instant) {
+        self.group_recreated = true;
         self.receiver = None;
-        self.rekey_soft = None;
-        self.keys.delete(now + LAST_USE, |_| true);
-        self.settle(now);
-        self.start_over(now, RegistrationReason::Reconfigured);
+        self.kek_soft_expiry = None;
+        self.keys.delete(now + DELETED_GROUP_KEY_GRACE, |_| true);
+        self.refresh_keys_and_rules(now);
+        self.restart_registration(now, RegistrationReason::Reconfigured);
     }
 
     /// Returns whether the current settings no longer trust the key server of the last
     /// registration.
-    fn is_distrusted(&self) -> bool {
+    fn is_key_server_untrusted(&self) -> bool {
         let registered = self.registered.as_ref();
         registered.is_some_and(|last| !self.settings.trusts(last.key_server, &last.identity))
     }
 
     /// Returns whether the member has never registered or its last attempt failed.
-    fn is_waiting_in_vain(&self) -> bool {
+    fn is_unregistered_or_failing(&self) -> bool {
         self.statistics.last_failure.is_some() || self.registered.is_none()
     }
 
     /// Re-registers immediately over a new IKE SA, starting with the preferred key server.
-    pub(super) fn start_over(&mut self, now: Instant, reason: RegistrationReason) {
+    pub(super) fn restart_registration(&mut self, now: Instant, reason: RegistrationReason) {
         self.session = None;
-        self.wanted = None;
+        self.pending_connect = None;
         self.next_attempt = None;
         self.servers.restart();
         self.back_off.reset();

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use gikev2::Entropy;
 
 use super::protocol::Registration;
-use super::{Membership, Registered};
+use super::{Membership, RegistrationInfo};
 use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::policy::GroupPolicy;
-use crate::member::traffic_keys::{Candidate, Delays, Senders, UnusablePolicy};
+use crate::member::traffic_keys::{CandidateKey, KeyDelays, SenderIdGrant, UnusablePolicy};
 
 impl Membership {
     /// Applies a completed registration. Keeps the current policy and keys if the registration is
@@ -27,12 +27,12 @@ impl Membership {
         };
         session.registering = false;
         let (local, key_server) = (session.initiator.local(), session.key_server);
-        self.note_path(now, local);
+        self.update_keep_alive(now, local);
         let (policy, candidates) = match self.check_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
-                self.hold_back(now, Some(registration.gsa()));
-                return self.refuse_policy(now, key_server, error.to_string(), entropy);
+                self.block_rejected_flows(now, Some(registration.gsa()));
+                return self.reject_registration(now, key_server, error.to_string(), entropy);
             }
         };
         let rekey_sa = registration.has_rekey_sa();
@@ -41,11 +41,11 @@ impl Membership {
         let outdated = match &self.receiver {
             // If no rekey arrived during the attempt, older state means that the key servers were
             // restored from a backup. Accept their state in that case.
-            Some(_) if rekey_sa => (behind && self.rekey_position() != self.asked_at)
+            Some(_) if rekey_sa => (behind && self.rekey_position() != self.position_at_attempt)
                 .then_some("the key server's response is older than the last rekey"),
             // A key server without a quorum provides TEKs but no Rekey SA, and its state may be
             // stale.
-            Some(_) if self.keys.outdate(&candidates) => {
+            Some(_) if self.keys.is_newer_than(&candidates) => {
                 Some("the key server has outdated group state")
             }
             _ => None,
@@ -55,32 +55,32 @@ impl Membership {
             let kind = FailureKind::KeyServerNotReady;
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
-        if let Err(cause) = registration.hand_over(now, &mut self.receiver, behind) {
-            self.hold_back(now, Some(registration.gsa()));
-            return self.refuse_policy(now, key_server, cause, entropy);
+        if let Err(cause) = registration.install_rekey_sa(now, &mut self.receiver, behind) {
+            self.block_rejected_flows(now, Some(registration.gsa()));
+            return self.reject_registration(now, key_server, cause, entropy);
         }
         let traffic_keys = candidates.len();
         let rules = std::mem::replace(&mut self.policy, policy).rules;
-        self.follow_list(now, &rules);
+        self.start_list_transition(now, &rules);
         let grace = self.policy.deactivation_delay.unwrap_or_default();
-        let grace = (!std::mem::take(&mut self.made_anew)).then_some(grace);
+        let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
         self.keys.retire_others(&candidates, now, grace);
         self.keys.restage(&candidates, now);
-        let first_activation = candidates.iter().map(Candidate::activate_at).min();
+        let first_activation = candidates.iter().map(CandidateKey::activate_at).min();
         let is_getvpn = self.policy.revision.is_some() || self.reset_activation.is_some();
         let epoch_start = first_activation.filter(|at| *at > now && is_getvpn);
         let ids = registration.sender_ids().iter().copied();
-        let senders = Senders {
+        let senders = SenderIdGrant {
             ids: ids.map(SenderId).collect(),
             bits: self.policy.sender_id_bits,
         };
-        self.keys.grant(senders, &candidates);
+        self.keys.apply_grant(senders, &candidates);
         for candidate in candidates {
             self.keys.install(candidate, now);
         }
         let was_waiting = self.awaited_activation.take().is_some();
         if let Some(activation) = epoch_start {
-            self.keys.settle(self.policy.deactivation_delay);
+            self.keys.update_schedule(self.policy.deactivation_delay);
             let had_keys = self.keys.has_active(now) && !was_waiting;
             self.keys
                 .start_epoch(now, activation, self.policy.deactivation_delay);
@@ -94,15 +94,15 @@ impl Membership {
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
             self.pseudotime.set(now, milliseconds);
         }
-        let telling = std::mem::take(&mut self.telling);
-        self.keys.told(&telling);
-        self.note_rekey_group(registration.gsa());
-        self.note_rekey_sa(now, entropy);
+        let reported = std::mem::take(&mut self.reported_teks);
+        self.keys.mark_reported(&reported);
+        self.update_rekey_group(registration.gsa());
+        self.schedule_kek_refresh(now, entropy);
         self.excluded = false;
-        self.registered = Some(Registered {
+        self.registered = Some(RegistrationInfo {
             key_server,
             local,
-            other_address: None,
+            changed_address: None,
             identity: registration.peer().clone(),
             proposal: registration.proposal(),
             at: now,
@@ -116,7 +116,7 @@ impl Membership {
         self.statistics.registrations = self.statistics.registrations.saturating_add(1);
         self.statistics.last_error = None;
         self.statistics.last_failure = None;
-        self.settle(now);
+        self.refresh_keys_and_rules(now);
         self.events.push_back(MemberEventKind::Registered {
             key_server,
             identity: registration.peer().to_string(),
@@ -133,15 +133,15 @@ impl Membership {
         now: Instant,
         registration: &Registration,
         entropy: &mut dyn Entropy,
-    ) -> Result<(GroupPolicy, Vec<Candidate>), UnusablePolicy> {
-        let policy = self.policy.restated(registration.gsa());
+    ) -> Result<(GroupPolicy, Vec<CandidateKey>), UnusablePolicy> {
+        let policy = self.policy.rebuild(registration.gsa());
         if let Some(bits) = policy.sender_id_bits {
             let too_big = |id: &&u32| bits < 32 && u64::from(**id) >= 1_u64 << bits;
             if let Some(&sender_id) = registration.sender_ids().iter().find(too_big) {
                 return Err(UnusablePolicy::SenderId { sender_id, bits });
             }
         }
-        let delays = Delays {
+        let delays = KeyDelays {
             // The SAs of a registration are active immediately unless they specify a delay or a
             // reset is pending.
             activation: self
@@ -152,7 +152,7 @@ impl Membership {
         let mut candidates = Vec::new();
         for (association, data) in policy.associations(registration.gsa()) {
             let secret = registration.key(data.spi);
-            let candidate = Candidate::new(association, data, secret, now, delays, entropy)?;
+            let candidate = CandidateKey::new(association, data, secret, now, delays, entropy)?;
             candidates.push(candidate);
         }
         Ok((policy, candidates))
@@ -160,7 +160,7 @@ impl Membership {
 
     /// Notifies the key server that its policy is unsupported (RFC 9838 §2.3.2), and retries after
     /// a long delay.
-    fn refuse_policy(
+    fn reject_registration(
         &mut self,
         now: Instant,
         key_server: SocketAddr,
@@ -176,6 +176,6 @@ impl Membership {
                 self.transmits.push_back(transmit);
             }
         }
-        self.give_up_for_now(now, key_server, cause);
+        self.fail_with_unusable_policy(now, key_server, cause);
     }
 }

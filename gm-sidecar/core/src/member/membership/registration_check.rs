@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::REGISTRATION_CHECK_INTERVAL;
 use gikev2::rekey::time::CheckResponse;
 
@@ -24,7 +24,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of check-triggered registrations without an intervening rekey before the check interval
 /// starts doubling. The backoff is needed because an on-path attacker can forge the response.
-const FREE_REGISTRATIONS: u32 = 3;
+const REGISTRATIONS_BEFORE_BACKOFF: u32 = 3;
 /// Maximum number of times the check interval doubles, which caps it at 80 seconds.
 const MAX_DOUBLINGS: u32 = 3;
 
@@ -38,7 +38,7 @@ pub(super) struct RegistrationCheck {
     /// Index of the key server to try first.
     first: usize,
     /// Number of key servers that did not respond in this round.
-    silent: usize,
+    unresponsive: usize,
     /// Number of registrations triggered by checks since the last rekey.
     registrations: u32,
 }
@@ -47,11 +47,13 @@ impl RegistrationCheck {
     /// Schedules the next round of checks. The interval is shortened by random jitter to spread out
     /// the members' requests.
     pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let doublings = self.registrations.saturating_sub(FREE_REGISTRATIONS);
+        let doublings = self
+            .registrations
+            .saturating_sub(REGISTRATIONS_BEFORE_BACKOFF);
         let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_DOUBLINGS));
         self.due = Some(now + interval - jitter::up_to(interval / 4, entropy));
         self.nonce = None;
-        self.silent = 0;
+        self.unresponsive = 0;
     }
 
     /// Postpones the next check and resets the backoff after an authenticated rekey.
@@ -65,7 +67,7 @@ impl RegistrationCheck {
 
 impl Membership {
     /// Sends a registration check request if it is due.
-    pub(super) fn check_registered(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn send_registration_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let check = &mut self.registration_check;
         if check.due.take_if(|due| *due <= now).is_none() {
             return;
@@ -79,21 +81,21 @@ impl Membership {
         key_servers.extend(self.settings.key_servers.iter().filter(|other| {
             **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
         }));
-        check.silent += usize::from(check.nonce.is_some());
+        check.unresponsive += usize::from(check.nonce.is_some());
         // End the round if no key server responded, or if a scheduled registration makes the check
         // redundant.
-        if check.silent >= key_servers.len() || self.next_attempt.is_some() {
+        if check.unresponsive >= key_servers.len() || self.next_attempt.is_some() {
             return check.schedule(now, entropy);
         }
         let mut nonce = [0; 8];
         entropy.fill(&mut nonce);
         let nonce = u64::from_be_bytes(nonce);
-        let Some(request) = receiver.check_registration(nonce) else {
+        let Some(request) = receiver.build_registration_check(nonce) else {
             return;
         };
         check.nonce = Some(nonce);
         check.due = Some(now + RESPONSE_TIMEOUT);
-        let key_server = key_servers[(check.first + check.silent) % key_servers.len()];
+        let key_server = key_servers[(check.first + check.unresponsive) % key_servers.len()];
         let (local, remote) = registered.path_to(key_server);
         self.send(local, remote, request);
     }
@@ -111,11 +113,11 @@ impl Membership {
         let (Some(nonce), Some(Receiver::GIkev2(receiver))) = (check.nonce, &self.receiver) else {
             return;
         };
-        let message = without_marker(local, remote, datagram);
-        let Some(response) = message.and_then(|it| receiver.read_check_response(nonce, it)) else {
+        let message = strip_non_esp_marker(local, remote, datagram);
+        let Some(response) = message.and_then(|it| receiver.parse_check_response(nonce, it)) else {
             return;
         };
-        check.first += check.silent;
+        check.first += check.unresponsive;
         let lost = response == CheckResponse::RegisterAgain;
         check.registrations = check.registrations.saturating_add(lost.into());
         check.schedule(now, entropy);

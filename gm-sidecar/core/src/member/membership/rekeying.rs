@@ -4,10 +4,10 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::exchange::delivery::Deletes;
 use gikev2::initiator::InbandRekey;
-use gikev2::rekey::receiver::Received;
+use gikev2::rekey::receiver::RekeyOutcome;
 use gikev2::rekey::{RESET_MESSAGE_ID, RekeyError};
 use gikev2::wire::GroupSecurityAssociation;
 use gikev2::{Entropy, Secret};
@@ -18,14 +18,14 @@ use crate::data_plane::Direction;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
-use crate::member::traffic_keys::{Candidate, Delays, UnusablePolicy};
+use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
 /// Maximum activation delay of a group. A new SA that activates within this time directly replaces
 /// the SAs that the same rekey deletes. A later SA is an ordinary scheduled successor.
-const LONGEST_TAKEOVER: Duration = Duration::from_secs(60);
+const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
 /// The contents of an authenticated and validated rekey, independent of protocol and transport.
-pub(super) struct Update {
+pub(super) struct RekeyUpdate {
     pub(super) message_id: u32,
     pub(super) gsa: Option<GroupSecurityAssociation>,
     pub(super) data: Vec<(gikev2::wire::Spi, Secret)>,
@@ -36,7 +36,10 @@ pub(super) struct Update {
 impl Membership {
     /// Returns whether the rekey in `datagram` belongs to one of this membership's Rekey SAs.
     pub fn owns_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
-        match (&self.receiver, without_marker(local, remote, datagram)) {
+        match (
+            &self.receiver,
+            strip_non_esp_marker(local, remote, datagram),
+        ) {
             (Some(receiver), Some(message)) => receiver.owns(message),
             _ => false,
         }
@@ -54,10 +57,14 @@ impl Membership {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some(message) = without_marker(local, remote, datagram) else {
+        let Some(message) = strip_non_esp_marker(local, remote, datagram) else {
             return;
         };
-        let acknowledgement = match self.receiver.as_ref().filter(|it| it.speaks(message)) {
+        let acknowledgement = match self
+            .receiver
+            .as_ref()
+            .filter(|it| it.matches_protocol(message))
+        {
             Some(Receiver::GIkev2(_)) => {
                 self.handle_gsa_rekey(now, local, remote, message, entropy)
             }
@@ -83,10 +90,10 @@ impl Membership {
         };
         let estimate = self.pseudotime.get();
         let pseudotime_ms = estimate.map(|estimate| estimate.milliseconds_at(now));
-        let mut doubtful = false;
+        let mut needs_time_query = false;
         let acknowledgement = match receiver.handle_at(now, pseudotime_ms, message) {
-            Ok(Received::Accepted(accepted)) => {
-                let update = Update {
+            Ok(RekeyOutcome::Accepted(accepted)) => {
+                let update = RekeyUpdate {
                     message_id: accepted.message_id,
                     gsa: accepted.gsa,
                     data: accepted.data,
@@ -97,24 +104,26 @@ impl Membership {
                 // a reset carries no timestamp.
                 let reset = update.message_id == RESET_MESSAGE_ID;
                 self.reset_received |= reset;
-                doubtful = pseudotime::is_doubtful(self.apply(now, update, entropy)) || reset;
+                needs_time_query =
+                    pseudotime::exceeds_transit_delay(self.apply_rekey(now, update, entropy))
+                        || reset;
                 accepted.acknowledgement
             }
-            Ok(Received::Duplicate { acknowledgement }) => {
-                self.note_repeated_rekey();
+            Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
+                self.record_duplicate_rekey();
                 acknowledgement
             }
-            Ok(Received::Incomplete) => None,
+            Ok(RekeyOutcome::Incomplete) => None,
             Err(error) => {
-                let refused = receiver.take_refused_policy();
-                self.hold_back(now, refused.as_ref());
-                doubtful = matches!(error, RekeyError::TooOld { .. });
-                self.handle_refused_rekey(now, &error, entropy);
+                let rejected = receiver.take_rejected_policy();
+                self.block_rejected_flows(now, rejected.as_ref());
+                needs_time_query = matches!(error, RekeyError::TooOld { .. });
+                self.handle_rejected_rekey(now, &error, entropy);
                 None
             }
         };
-        if doubtful {
-            self.ask_time(now, local, remote, entropy);
+        if needs_time_query {
+            self.query_pseudotime(now, local, remote, entropy);
         }
         acknowledgement
     }
@@ -136,33 +145,33 @@ impl Membership {
         };
         match new_rekey_sa {
             Ok(new_rekey_sa) => {
-                let update = Update {
+                let update = RekeyUpdate {
                     message_id: rekey.message_id,
                     gsa: rekey.gsa,
                     data: rekey.data,
                     new_rekey_sa: new_rekey_sa.is_some(),
                     deletes: rekey.deletes,
                 };
-                self.apply(now, update, entropy);
+                self.apply_rekey(now, update, entropy);
             }
             Err(RekeyError::Setup(rule)) => {
-                self.handle_refused_rekey(now, &RekeyError::Content(rule), entropy);
+                self.handle_rejected_rekey(now, &RekeyError::Content(rule), entropy);
             }
-            Err(error) => self.handle_refused_rekey(now, &error, entropy),
+            Err(error) => self.handle_rejected_rekey(now, &error, entropy),
         }
     }
 
     /// Applies an authenticated rekey. Returns the estimated age of the message.
-    pub(super) fn apply(
+    pub(super) fn apply_rekey(
         &mut self,
         now: Instant,
-        accepted: Update,
+        accepted: RekeyUpdate,
         entropy: &mut dyn Entropy,
     ) -> Duration {
         let mut age = Duration::ZERO;
         let mut installed = Vec::new();
         let mut replaced_after = self.policy.deactivation_delay.unwrap_or_default();
-        let mut taken_over: Option<Duration> = None;
+        let mut first_activation: Option<Duration> = None;
         let mut lacks_sender_id = false;
         if let Some(gsa) = &accepted.gsa {
             let group_wide = gsa.group_wide.as_ref();
@@ -173,14 +182,14 @@ impl Membership {
             self.policy.update(gsa);
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
-            if self.follow_list(receipt + self.policy.activation_delay, &rules) {
+            if self.start_list_transition(receipt + self.policy.activation_delay, &rules) {
                 // The old access list stays active for the activation delay, so keep its SAs at
                 // least that long.
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
-            self.note_rekey_group(gsa);
+            self.update_rekey_group(gsa);
             let must_send = self.policy.direction(self.settings.direction) == Direction::Both;
-            let delays = Delays {
+            let delays = KeyDelays {
                 activation: self.policy.activation_delay,
                 deactivation: self.policy.deactivation_delay.unwrap_or_default(),
             };
@@ -193,13 +202,14 @@ impl Membership {
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
-                match Candidate::new(association, data, secret, receipt, delays, entropy) {
+                match CandidateKey::new(association, data, secret, receipt, delays, entropy) {
                     // Skip a key that this member has already retired. The key server resent it
                     // because its pseudotime was behind.
-                    Ok(candidate) if self.keys.has_left(&candidate, now) => {}
-                    Ok(candidate) if !self.keys.contradicts(&candidate) => {
+                    Ok(candidate) if self.keys.is_superseded(&candidate, now) => {}
+                    Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
                         let active = candidate.activate_at().saturating_duration_since(receipt);
-                        taken_over = Some(taken_over.map_or(active, |first| first.min(active)));
+                        first_activation =
+                            Some(first_activation.map_or(active, |first| first.min(active)));
                         installed.push(candidate.spi());
                         self.keys.install(candidate, now);
                     }
@@ -213,17 +223,17 @@ impl Membership {
         }
         // Keep old SAs until all senders have switched to the earliest new SA. Waiting for later
         // staged SAs would allow an old staged SA to become active in between.
-        if let Some(active) = taken_over.filter(|active| *active <= LONGEST_TAKEOVER) {
+        if let Some(active) = first_activation.filter(|active| *active <= MAX_ACTIVATION_DELAY) {
             replaced_after = replaced_after.max(active);
         }
-        let gone = now.checked_sub(age).unwrap_or(now) + replaced_after;
+        let delete_at = now.checked_sub(age).unwrap_or(now) + replaced_after;
         if accepted.deletes.all_data {
-            self.keys.delete(gone, |spi| !installed.contains(&spi));
+            self.keys.delete(delete_at, |spi| !installed.contains(&spi));
         }
         let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
-        self.keys.delete(gone, named);
+        self.keys.delete(delete_at, named);
         if accepted.new_rekey_sa {
-            self.note_rekey_sa(now, entropy);
+            self.schedule_kek_refresh(now, entropy);
         }
         if lacks_sender_id {
             self.request_registration(now, RegistrationReason::UnusableRekey, Duration::ZERO);
@@ -233,9 +243,9 @@ impl Membership {
         } else if accepted.deletes.excluded {
             // A new epoch requires all members to re-register. Their current keys stay valid until
             // the new epoch's keys are active.
-            self.register_soon(now, RegistrationReason::NewEpoch, entropy);
+            self.register_with_jitter(now, RegistrationReason::NewEpoch, entropy);
         }
-        self.settle(now);
+        self.refresh_keys_and_rules(now);
         self.registration_check.handle_rekey(now, entropy);
         self.unknown_spi.interval = self.settings.timing.unknown_spi_interval;
         self.statistics.rekeys_accepted = self.statistics.rekeys_accepted.saturating_add(1);
@@ -249,31 +259,31 @@ impl Membership {
         age
     }
 
-    pub(super) fn note_repeated_rekey(&mut self) {
-        self.statistics.rekeys_repeated = self.statistics.rekeys_repeated.saturating_add(1);
-        self.events.push_back(MemberEventKind::RekeyRepeated);
+    pub(super) fn record_duplicate_rekey(&mut self) {
+        self.statistics.duplicate_rekeys = self.statistics.duplicate_rekeys.saturating_add(1);
+        self.events.push_back(MemberEventKind::DuplicateRekey);
     }
 
-    pub(super) fn note_refused_rekey(&mut self, label: &'static str, cause: String) {
-        let refused = &mut self.statistics.rekeys_refused;
-        let count = refused.entry(label.to_owned()).or_default();
+    pub(super) fn record_rejected_rekey(&mut self, label: &'static str, cause: String) {
+        let rejected = &mut self.statistics.rekeys_rejected;
+        let count = rejected.entry(label.to_owned()).or_default();
         *count = count.saturating_add(1);
         self.events
-            .push_back(MemberEventKind::RekeyRefused { label, cause });
+            .push_back(MemberEventKind::RekeyRejected { label, cause });
     }
 
-    pub(super) fn handle_refused_rekey(
+    pub(super) fn handle_rejected_rekey(
         &mut self,
         now: Instant,
         error: &RekeyError,
         entropy: &mut dyn Entropy,
     ) {
-        self.note_refused_rekey(error.label(), error.to_string());
+        self.record_rejected_rekey(error.label(), error.to_string());
         match error {
             RekeyError::Excluded(_) => self.handle_exclusion(now, entropy),
             RekeyError::UnknownSpi { announced: true } => self.handle_unknown_spi(now, entropy),
             RekeyError::Content(_) | RekeyError::Unreadable(_) => {
-                self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+                self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
             }
             RekeyError::UnknownSpi { announced: false }
             | RekeyError::Header
@@ -291,8 +301,8 @@ impl Membership {
     /// (RFC 9838 §2.4.3).
     fn handle_exclusion(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.events.push_back(MemberEventKind::Excluded);
-        self.note_exclusion();
-        self.register_soon(now, RegistrationReason::Excluded, entropy);
+        self.mark_excluded();
+        self.register_with_jitter(now, RegistrationReason::Excluded, entropy);
     }
 
     pub(super) fn reject_policy(
@@ -304,6 +314,6 @@ impl Membership {
         self.events.push_back(MemberEventKind::PolicyUnusable {
             cause: error.to_string(),
         });
-        self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+        self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
     }
 }

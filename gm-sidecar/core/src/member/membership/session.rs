@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use crds::member_config::MemberDirection;
-use gdoi::wire::Traffic;
+use gdoi::wire::TekSelector;
 use gikev2::Entropy;
-use gikev2::initiator::{Event, Initiator, InitiatorError, Refusal};
+use gikev2::initiator::{Event, Initiator, InitiatorError, RegistrationRejection};
 use gikev2::rekey::RekeyError;
 
 use super::Membership;
-use super::keep_alive::LIVENESS;
+use super::keep_alive::LIVENESS_INTERVAL;
 use super::protocol::{self, Registration};
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
@@ -26,10 +26,10 @@ pub(super) struct Session {
     pub(super) reused: bool,
     /// Time of the next liveness check. Only set without a Rekey SA, when the membership depends on
     /// the IKE SA.
-    pub(super) probe: Option<Instant>,
+    pub(super) next_probe: Option<Instant>,
     /// Traffic selectors of an accepted GDOI policy whose keys are still pending. GDOI sends policy
     /// and keys in separate messages.
-    pub(super) offered: Vec<Traffic>,
+    pub(super) offered: Vec<TekSelector>,
 }
 
 impl Session {
@@ -65,11 +65,11 @@ impl Membership {
         session
             .initiator
             .handle_datagram(now, unix_time, local, remote, datagram, entropy);
-        self.handle_session(now, entropy);
+        self.drain_session(now, entropy);
     }
 
     /// Drains the initiator's outgoing datagrams and handles its events.
-    pub(super) fn handle_session(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn drain_session(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         while let Some(session) = &mut self.session {
             while let Some(transmit) = session.initiator.poll_transmit() {
                 self.transmits.push_back(transmit);
@@ -105,40 +105,50 @@ impl Membership {
         match event {
             Event::Registered(registration) => {
                 self.handle_registered(now, Registration::GIkev2(registration), entropy);
-                let alone = self.registered.is_some() && self.receiver.is_none();
+                let has_no_rekey_sa = self.registered.is_some() && self.receiver.is_none();
                 if let Some(session) = &mut self.session {
-                    session.probe = alone.then(|| now + LIVENESS);
+                    session.next_probe = has_no_rekey_sa.then(|| now + LIVENESS_INTERVAL);
                 }
             }
-            Event::Refused(refusal) => {
+            Event::Rejected(rejection) => {
                 self.session = None;
-                self.handle_refused(now, key_server, refusal, entropy);
+                self.handle_rejection(now, key_server, rejection, entropy);
             }
-            Event::Unusable(rule) => {
+            Event::RegistrationUnusable(rule) => {
                 // Do not fail over, because every key server would send the same policy. The
                 // initiator has already notified this key server.
                 session.registering = false;
-                let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
-                self.hold_back(now, refused.as_ref());
-                self.give_up_for_now(now, key_server, describe(&InitiatorError::Keys(rule)));
+                let rejected = session.ike_sa().and_then(Initiator::take_rejected_policy);
+                self.block_rejected_flows(now, rejected.as_ref());
+                self.fail_with_unusable_policy(
+                    now,
+                    key_server,
+                    format_error_chain(&InitiatorError::InvalidPolicyOrKeys(rule)),
+                );
             }
             Event::Failed(error) => {
-                let awaited = session.registering;
+                let was_registering = session.registering;
                 let reused = session.reused;
                 self.session = None;
-                if awaited && reused {
+                if was_registering && reused {
                     // The key server may have lost the reused IKE SA, so retry with a new IKE SA.
-                    self.wanted = self.servers.current();
-                } else if awaited {
-                    self.fail_attempt(now, key_server, kind(&error), describe(&error), entropy);
+                    self.pending_connect = self.servers.current();
+                } else if was_registering {
+                    self.fail_attempt(
+                        now,
+                        key_server,
+                        failure_kind(&error),
+                        format_error_chain(&error),
+                        entropy,
+                    );
                 } else {
                     self.handle_lost_ike_sa(now, entropy);
                 }
             }
             Event::Deleted => {
-                let awaited = session.registering;
+                let was_registering = session.registering;
                 self.session = None;
-                if awaited {
+                if was_registering {
                     let cause = "the key server deleted the IKE SA".to_owned();
                     let kind = FailureKind::KeyServerNotReady;
                     self.fail_attempt(now, key_server, kind, cause, entropy);
@@ -148,41 +158,41 @@ impl Membership {
             }
             Event::Rekeyed(rekey) => self.handle_inband(now, *rekey, entropy),
             Event::RekeyUnusable(rule) => {
-                let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
-                self.hold_back(now, refused.as_ref());
-                self.handle_refused_rekey(now, &RekeyError::Content(rule), entropy);
+                let rejected = session.ike_sa().and_then(Initiator::take_rejected_policy);
+                self.block_rejected_flows(now, rejected.as_ref());
+                self.handle_rejected_rekey(now, &RekeyError::Content(rule), entropy);
             }
             Event::Left => self.events.push_back(MemberEventKind::Left),
             Event::Authenticated { .. } => {}
         }
     }
 
-    pub(super) fn handle_refused(
+    pub(super) fn handle_rejection(
         &mut self,
         now: Instant,
         key_server: SocketAddr,
-        refusal: Refusal,
+        rejection: RegistrationRejection,
         entropy: &mut dyn Entropy,
     ) {
-        let only_receives = self.settings.direction == MemberDirection::InboundOnly;
-        let (kind, cause) = match refusal {
-            Refusal::InvalidGroupId => (
+        let receive_only = self.settings.direction == MemberDirection::InboundOnly;
+        let (kind, cause) = match rejection {
+            RegistrationRejection::InvalidGroupId => (
                 FailureKind::UnknownGroup,
                 "the key server does not know this group",
             ),
-            Refusal::AuthorizationFailed if only_receives => (
+            RegistrationRejection::AuthorizationFailed if receive_only => (
                 FailureKind::NotAuthorized,
                 "this member is not authorised for this group, or not as a sender; a receive-only member also requests a Sender-ID, because it needs the Sender-ID width to detect replays",
             ),
-            Refusal::AuthorizationFailed => (
+            RegistrationRejection::AuthorizationFailed => (
                 FailureKind::NotAuthorized,
                 "this member is not authorised for this group",
             ),
-            Refusal::RegistrationFailed => (
+            RegistrationRejection::RegistrationFailed => (
                 FailureKind::KeyServerNotReady,
                 "the key server cannot accept registrations right now",
             ),
-            Refusal::NoProposalChosen => (
+            RegistrationRejection::NoProposalChosen => (
                 FailureKind::NoCommonAlgorithms,
                 "the group requires algorithms that this member does not support, or rejects the algorithms offered for registration (`proposals`)",
             ),
@@ -193,12 +203,12 @@ impl Membership {
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
         // Do not fail over, because all key servers have the same policy.
-        self.note_failure(key_server, kind, cause.to_owned());
+        self.record_failure(key_server, kind, cause.to_owned());
         if kind == FailureKind::NotAuthorized {
-            self.note_exclusion();
+            self.mark_excluded();
         }
         self.servers.restart();
-        self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
+        self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
     /// Re-registers if there is no Rekey SA, because the membership then ends with the IKE SA
@@ -207,30 +217,30 @@ impl Membership {
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.registered.is_some() && self.receiver.is_none() {
             let timing = &self.settings.timing;
-            let delay = timing.retry_first + jitter::up_to(timing.jitter, entropy);
+            let delay = timing.retry_initial + jitter::up_to(timing.jitter, entropy);
             self.request_registration(now, RegistrationReason::NoRekeySa, delay);
         }
     }
 }
 
-fn kind(error: &InitiatorError) -> FailureKind {
+fn failure_kind(error: &InitiatorError) -> FailureKind {
     match error {
-        InitiatorError::NoAnswer { .. } => FailureKind::KeyServerUnreachable,
+        InitiatorError::NoResponse { .. } => FailureKind::KeyServerUnreachable,
         InitiatorError::NoProposalChosen => FailureKind::NoCommonAlgorithms,
-        InitiatorError::RefusedByPeer | InitiatorError::Authentication(_) => {
+        InitiatorError::RejectedByPeer | InitiatorError::Authentication(_) => {
             FailureKind::AuthenticationFailed
         }
-        InitiatorError::Keys(_) => FailureKind::PolicyUnusable,
+        InitiatorError::InvalidPolicyOrKeys(_) => FailureKind::PolicyUnusable,
         InitiatorError::TooManyRetries
-        | InitiatorError::Notified(_)
+        | InitiatorError::ErrorNotify(_)
         | InitiatorError::Malformed(_)
-        | InitiatorError::PayloadSet(_)
+        | InitiatorError::InvalidPayloads(_)
         | InitiatorError::Configuration(_) => FailureKind::ProtocolError,
     }
 }
 
 /// Formats an error and its sources on one line.
-fn describe(error: &InitiatorError) -> String {
+fn format_error_chain(error: &InitiatorError) -> String {
     let first: &dyn std::error::Error = error;
     let all = std::iter::successors(Some(first), |error| error.source());
     Vec::from_iter(all.map(ToString::to_string)).join(": ")

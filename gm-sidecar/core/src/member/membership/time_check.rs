@@ -8,72 +8,72 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use gikev2::Entropy;
-use gikev2::exchange::datagram::without_marker;
+use gikev2::exchange::datagram::strip_non_esp_marker;
 
 use super::Membership;
 use super::protocol::Receiver;
-use crate::member::pseudotime::PATIENCE;
+use crate::member::pseudotime::TIME_QUERY_TIMEOUT;
 
 /// Number of retries for an unanswered pseudotime query. Each retry uses a new nonce.
-const REPETITIONS: u8 = 2;
+const MAX_QUERY_RETRIES: u8 = 2;
 
 /// An outstanding pseudotime query.
-pub(super) struct TimeQuestion {
+pub(super) struct TimeQuery {
     nonce: u64,
-    asked: Instant,
+    sent_at: Instant,
     local: SocketAddr,
     remote: SocketAddr,
-    repetitions_left: u8,
+    retries_left: u8,
 }
 
-impl TimeQuestion {
+impl TimeQuery {
     /// Returns the time at which the query times out.
-    pub(super) fn due(&self) -> Instant {
-        self.asked + PATIENCE
+    pub(super) fn deadline(&self) -> Instant {
+        self.sent_at + TIME_QUERY_TIMEOUT
     }
 }
 
 impl Membership {
     /// Queries the key server at `remote` for the pseudotime, unless a query is already
     /// outstanding.
-    pub(super) fn ask_time(
+    pub(super) fn query_pseudotime(
         &mut self,
         now: Instant,
         local: SocketAddr,
         remote: SocketAddr,
         entropy: &mut dyn Entropy,
     ) {
-        if self.time_question.is_none() {
-            self.send_question(now, local, remote, REPETITIONS, entropy);
+        if self.time_query.is_none() {
+            self.send_time_query(now, local, remote, MAX_QUERY_RETRIES, entropy);
         }
     }
 
     /// Queries the current key server for the pseudotime, because peer traffic disagrees with the
     /// local estimate.
-    pub(in crate::member) fn doubt_time(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(in crate::member) fn resync_pseudotime(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some(registered) = &self.registered else {
             return;
         };
         let (local, remote) = registered.path_to(registered.key_server);
-        self.ask_time(now, local, remote, entropy);
+        self.query_pseudotime(now, local, remote, entropy);
     }
 
     /// Retries a pseudotime query that has timed out, or abandons it after the last retry.
-    pub(super) fn check_question(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let overdue = self.time_question.take_if(|question| question.due() <= now);
-        if let Some(question) = overdue
-            && let Some(left) = question.repetitions_left.checked_sub(1)
+    pub(super) fn retry_time_query(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let overdue = self.time_query.take_if(|query| query.deadline() <= now);
+        if let Some(query) = overdue
+            && let Some(left) = query.retries_left.checked_sub(1)
         {
-            self.send_question(now, question.local, question.remote, left, entropy);
+            self.send_time_query(now, query.local, query.remote, left, entropy);
         }
     }
 
-    fn send_question(
+    fn send_time_query(
         &mut self,
         now: Instant,
         local: SocketAddr,
         remote: SocketAddr,
-        repetitions_left: u8,
+        retries_left: u8,
         entropy: &mut dyn Entropy,
     ) {
         let mut nonce = [0; 8];
@@ -84,45 +84,44 @@ impl Membership {
         let Some(Receiver::GIkev2(receiver)) = &self.receiver else {
             return;
         };
-        let Some(message) = receiver.ask_pseudotime(nonce, estimate_ms) else {
+        let Some(message) = receiver.build_pseudotime_query(nonce, estimate_ms) else {
             return;
         };
         self.send(local, remote, message);
-        self.time_question = Some(TimeQuestion {
+        self.time_query = Some(TimeQuery {
             nonce,
-            asked: now,
+            sent_at: now,
             local,
             remote,
-            repetitions_left,
+            retries_left,
         });
     }
 
     /// Handles a datagram that may be the response to the outstanding pseudotime query.
-    pub(in crate::member) fn handle_time_answer(
+    pub(in crate::member) fn handle_time_response(
         &mut self,
         now: Instant,
         local: SocketAddr,
         remote: SocketAddr,
         datagram: &[u8],
     ) {
-        let (Some(question), Some(Receiver::GIkev2(receiver))) =
-            (&self.time_question, &self.receiver)
+        let (Some(query), Some(Receiver::GIkev2(receiver))) = (&self.time_query, &self.receiver)
         else {
             return;
         };
-        let Some(milliseconds) = without_marker(local, remote, datagram)
-            .and_then(|message| receiver.read_pseudotime(question.nonce, message))
+        let Some(milliseconds) = strip_non_esp_marker(local, remote, datagram)
+            .and_then(|message| receiver.parse_pseudotime_response(query.nonce, message))
         else {
             return;
         };
-        let corrected = self.pseudotime.correct(question.asked, now, milliseconds);
-        self.time_question = None;
+        let corrected = self.pseudotime.correct(query.sent_at, now, milliseconds);
+        self.time_query = None;
         // After a reset, leave the old keys' times unchanged, to stay in step with members that
         // missed the reset.
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
-            self.keys.correct(correction, now);
-            self.list.correct(correction, now);
-            self.settle(now);
+            self.keys.apply_correction(correction, now);
+            self.list.apply_correction(correction, now);
+            self.refresh_keys_and_rules(now);
         }
     }
 }

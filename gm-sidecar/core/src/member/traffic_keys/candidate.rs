@@ -8,29 +8,29 @@ use gikev2::wire::{
 };
 use gikev2::{Entropy, Secret};
 
-use super::{Senders, TrafficKey, Volume};
+use super::{SenderIdGrant, TrafficKey, Volume};
 use crate::data_plane::AntiReplay;
-use crate::esp::{Algorithm, Encapsulation, Numbers, Spi};
+use crate::esp::{Algorithm, Encapsulation, SequenceNumbering, Spi};
 use crate::ip::Family;
 use crate::member::jitter;
 
 /// Lifetime of an SA whose policy specifies no lifetime.
-const UNLIMITED: Duration = Duration::from_secs(366 * 24 * 3600);
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Upper bound for the margin between a key's soft and hard expiry.
-const SOFT_MARGIN: Duration = Duration::from_secs(90);
+const MAX_SOFT_MARGIN: Duration = Duration::from_secs(90);
 
 /// Minimum margin between soft and hard expiry. With a smaller margin, no re-registration is
 /// scheduled.
-const SHORTEST_SOFT_MARGIN: Duration = Duration::from_millis(200);
+const MIN_SOFT_MARGIN: Duration = Duration::from_millis(200);
 
 /// Lowest soft volume limit, in thousandths of the hard limit. Up to `SOFT_VOLUME_JITTER_PERMILLE`
 /// is added at random.
-const SOFT_VOLUME: u64 = 800;
-const SOFT_VOLUME_SPREAD: u64 = 100;
+const SOFT_VOLUME_PERMILLE: u64 = 800;
+const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
 
 /// Size of a kilobyte in the IKE lifetime attribute.
-const OCTETS_OF_A_KILOBYTE: u64 = 1_024;
+const BYTES_PER_KILOBYTE: u64 = 1_024;
 
 /// The reason that this member cannot use a data SA policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,11 +54,11 @@ pub(in crate::member) enum UnusablePolicy {
 }
 
 /// A received SA that has been validated but not yet installed.
-pub(in crate::member) struct Candidate(pub(super) TrafficKey);
+pub(in crate::member) struct CandidateKey(pub(super) TrafficKey);
 
 /// The activation and deactivation delays of a group's keys.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::member) struct Delays {
+pub(in crate::member) struct KeyDelays {
     /// Time from receiving a key to first using it, unless the key's policy specifies its own
     /// delay.
     pub(in crate::member) activation: Duration,
@@ -66,14 +66,14 @@ pub(in crate::member) struct Delays {
     pub(in crate::member) deactivation: Duration,
 }
 
-impl Candidate {
+impl CandidateKey {
     /// Validates `policy` and its key. Relative times in the policy count from `receipt`.
     pub(in crate::member) fn new(
         association: u16,
         policy: &DataSaPolicy,
         secret: Option<&Secret>,
         receipt: Instant,
-        delays: Delays,
+        delays: KeyDelays,
         entropy: &mut dyn Entropy,
     ) -> Result<Self, UnusablePolicy> {
         let spi = Spi(policy.spi.0);
@@ -86,32 +86,34 @@ impl Candidate {
             .map_or(delays.activation, |delay| {
                 Duration::from_millis(delay.into())
             });
-        let lifetime = policy
-            .lifetime_seconds
-            .map_or(UNLIMITED, |seconds| Duration::from_secs(seconds.into()));
+        let lifetime = policy.lifetime_seconds.map_or(DEFAULT_LIFETIME, |seconds| {
+            Duration::from_secs(seconds.into())
+        });
         let expires = receipt + lifetime;
         let window = policy.pseudotime_window_ms.filter(|window| *window != 0);
-        let numbers = policy.transform(TransformType::SEQUENCE_NUMBERS);
-        let numbers = match numbers.map(|numbers| SequenceNumbersId(numbers.id)) {
-            Some(SequenceNumbersId::SEQUENTIAL_32) => Numbers::Sequential,
-            _ => Numbers::PerSender,
+        let numbering = policy.transform(TransformType::SEQUENCE_NUMBERS);
+        let numbering = match numbering.map(|numbering| SequenceNumbersId(numbering.id)) {
+            Some(SequenceNumbersId::SEQUENTIAL_32) => SequenceNumbering::Sequential,
+            _ => SequenceNumbering::PerSender,
         };
         Ok(Self(TrafficKey {
             spi,
             association,
-            family: Family::of(policy.source.addresses.start()),
+            family: Family::from_address(policy.source.addresses.start()),
             algorithm,
             secret: secret.duplicate(),
             anti_replay: match window {
-                Some(window) => AntiReplay::time(Duration::from_millis(window.into())),
+                Some(window) => AntiReplay::with_time_window(Duration::from_millis(window.into())),
                 // Disable the replay window, because third-party senders may use IVs in any order
                 // (RFC 6054 §3).
-                None if policy.association.is_none() && numbers == Numbers::PerSender => {
+                None if policy.association.is_none()
+                    && numbering == SequenceNumbering::PerSender =>
+                {
                     AntiReplay::NONE
                 }
                 None => AntiReplay::COUNTER,
             },
-            numbers,
+            numbering,
             // ESP-in-UDP requires getvpn's private attribute, so default to raw ESP
             // (RFC 9838 §4.4.2).
             encapsulation: match policy.encapsulation {
@@ -119,20 +121,20 @@ impl Candidate {
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
             },
             replaceable: policy.association.is_some(),
-            senders: Senders::default(),
+            senders: SenderIdGrant::default(),
             volume: Volume {
                 limit: policy
                     .lifetime_kilobytes
-                    .map(|kilobytes| kilobytes.saturating_mul(OCTETS_OF_A_KILOBYTE)),
-                soft: soft_volume(entropy),
+                    .map(|kilobytes| kilobytes.saturating_mul(BYTES_PER_KILOBYTE)),
+                soft_permille: soft_volume(entropy),
                 ..Volume::default()
             },
             received: receipt,
             activate_at: receipt + delay,
-            ahead: None,
+            early_activation: None,
             starts_epoch: false,
             expires,
-            soft: soft_limit(receipt, expires, delays.deactivation, entropy),
+            soft_expiry: soft_limit(receipt, expires, delays.deactivation, entropy),
             deleted: None,
             retired: None,
             stop_sending_at: expires,
@@ -154,7 +156,7 @@ impl Candidate {
 fn soft_volume(entropy: &mut dyn Entropy) -> u64 {
     let mut random = [0; 1];
     entropy.fill(&mut random);
-    SOFT_VOLUME + u64::from(random[0]) * SOFT_VOLUME_SPREAD / 256
+    SOFT_VOLUME_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
 }
 
 /// Returns the time at which to re-register if a key that is valid from `start` to `expires` has no
@@ -169,8 +171,8 @@ pub(in crate::member) fn soft_limit(
     handover: Duration,
     entropy: &mut dyn Entropy,
 ) -> Option<Instant> {
-    let margin = (expires.saturating_duration_since(start) / 10).min(SOFT_MARGIN);
-    if margin < SHORTEST_SOFT_MARGIN {
+    let margin = (expires.saturating_duration_since(start) / 10).min(MAX_SOFT_MARGIN);
+    if margin < MIN_SOFT_MARGIN {
         return None;
     }
     let usual = expires.checked_sub(margin - jitter::up_to(margin / 2, entropy))?;

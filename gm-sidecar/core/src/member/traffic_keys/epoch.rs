@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Candidate, TrafficKey, TrafficKeys};
+use super::{CandidateKey, TrafficKey, TrafficKeys};
 
 impl TrafficKeys {
     /// Prepares for an epoch whose first keys activate at `activation`. Call
@@ -20,7 +20,7 @@ impl TrafficKeys {
         activation: Instant,
         deactivation_delay: Option<Duration>,
     ) {
-        self.past.clear();
+        self.expired_spis.clear();
         for key in &mut self.keys {
             // Retire the keys of an epoch that was replaced before it began, because other members
             // may never have received them.
@@ -28,7 +28,7 @@ impl TrafficKeys {
                 key.retired = Some(now);
             }
         }
-        self.settle(deactivation_delay);
+        self.update_schedule(deactivation_delay);
         for index in 0..self.keys.len() {
             let key = &self.keys[index];
             if key.activate_at != activation {
@@ -42,7 +42,7 @@ impl TrafficKeys {
                 .filter(is_earlier)
                 .map(|old| old.last_use(deactivation_delay));
             let end = ends.fold(now, Instant::max);
-            self.keys[index].ahead = (end < activation).then_some(end);
+            self.keys[index].early_activation = (end < activation).then_some(end);
             self.keys[index].starts_epoch = true;
         }
     }
@@ -52,12 +52,12 @@ impl TrafficKeys {
     ///
     /// Otherwise the older key would count as their successor, and they would be deleted before the
     /// group uses them.
-    pub(in crate::member) fn restage(&mut self, named: &[Candidate], now: Instant) {
-        for earlier in named.iter().filter(|it| it.activate_at() <= now) {
+    pub(in crate::member) fn restage(&mut self, candidates: &[CandidateKey], now: Instant) {
+        for earlier in candidates.iter().filter(|it| it.activate_at() <= now) {
             if self.contains(earlier.spi()) {
                 continue;
             }
-            for later in named
+            for later in candidates
                 .iter()
                 .filter(|it| it.0.lineage() == earlier.0.lineage())
             {
@@ -71,7 +71,7 @@ impl TrafficKeys {
 
     /// Retires staged keys of an old epoch that would activate after a newer key, such as a key
     /// issued after an eviction.
-    pub(super) fn retire_overtaken(&mut self, deactivation_delay: Duration) {
+    pub(super) fn retire_superseded(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];
             if old.deleted.is_none() || !old.will_be_used() {

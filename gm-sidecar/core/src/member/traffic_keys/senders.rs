@@ -1,15 +1,22 @@
 //! Tracks which Sender-IDs this member may use with each key.
 
-use super::{Candidate, Senders, TrafficKeys};
-use crate::esp::{Numbers, SenderId, Spi};
+use super::{CandidateKey, SenderIdGrant, TrafficKeys};
+use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
     /// Assigns a registration's Sender-IDs to the keys in `candidates`, even if already installed,
     /// and to future keys. Other keys keep their old Sender-IDs, even if those have since been
     /// reallocated.
-    pub(in crate::member) fn grant(&mut self, senders: Senders, named: &[Candidate]) {
+    pub(in crate::member) fn apply_grant(
+        &mut self,
+        senders: SenderIdGrant,
+        candidates: &[CandidateKey],
+    ) {
         for key in &mut self.keys {
-            if named.iter().any(|candidate| candidate.0.spi == key.spi) {
+            if candidates
+                .iter()
+                .any(|candidate| candidate.0.spi == key.spi)
+            {
                 key.senders = senders.clone();
             }
         }
@@ -25,13 +32,15 @@ impl TrafficKeys {
     /// for each.
     pub(in crate::member) fn seals_with_last_grant(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| {
-            key.spi == spi && key.senders == self.senders && key.numbers == Numbers::PerSender
+            key.spi == spi
+                && key.senders == self.senders
+                && key.numbering == SequenceNumbering::PerSender
         })
     }
 
     /// Discards the first Sender-ID of the latest grant. Does nothing and returns `false` if no
     /// other Sender-ID would remain.
-    pub(in crate::member) fn pass_over_first_sender_id(&mut self) -> bool {
+    pub(in crate::member) fn discard_first_sender_id(&mut self) -> bool {
         if self.senders.ids.len() < 2 {
             return false;
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{MOST_PACKETS, REKEY_TIME, Sealed, TrafficKeys, Volume};
+use super::{MAX_PACKETS, REKEY_PROPAGATION_TIME, SealedTotals, TrafficKeys, Volume};
 use crate::esp::Spi;
 
 impl TrafficKeys {
@@ -11,46 +11,46 @@ impl TrafficKeys {
     pub(in crate::member) fn observe_sealed(
         &mut self,
         spi: Spi,
-        sealed: Sealed,
+        sealed: SealedTotals,
         now: Instant,
         activation_delay: Duration,
     ) -> Option<Volume> {
         let key = self.keys.iter_mut().find(|key| key.spi == spi)?;
         let volume = &mut key.volume;
-        let before = volume.seen.replace((now, sealed.octets));
-        if volume.used {
+        let before = volume.last_sample.replace((now, sealed.bytes));
+        if volume.nearly_exhausted {
             return None;
         }
-        let soft = |most: u64| most / 1_000 * volume.soft;
-        let far = |most: u64| {
-            let Some((at, octets)) = before else {
+        let soft = |limit: u64| limit / 1_000 * volume.soft_permille;
+        let will_exhaust = |limit: u64| {
+            let Some((at, bytes)) = before else {
                 return false;
             };
             let elapsed = now.saturating_duration_since(at).as_millis().max(1);
-            let rate = u128::from(sealed.octets.saturating_sub(octets));
-            let ahead = (activation_delay + REKEY_TIME).as_millis();
-            u128::from(most.saturating_sub(sealed.octets)) * elapsed <= rate * ahead
+            let rate = u128::from(sealed.bytes.saturating_sub(bytes));
+            let lead_time = (activation_delay + REKEY_PROPAGATION_TIME).as_millis();
+            u128::from(limit.saturating_sub(sealed.bytes)) * elapsed <= rate * lead_time
         };
-        volume.used = sealed.packets >= soft(MOST_PACKETS)
+        volume.nearly_exhausted = sealed.packets >= soft(MAX_PACKETS)
             || volume
                 .limit
-                .is_some_and(|most| sealed.octets >= soft(most) || far(most));
-        volume.used.then_some(*volume)
+                .is_some_and(|limit| sealed.bytes >= soft(limit) || will_exhaust(limit));
+        volume.nearly_exhausted.then_some(*volume)
     }
 
     /// Returns the SPIs of nearly exhausted SAs that have not been reported to a key server.
-    pub(in crate::member) fn untold(&self) -> Vec<Spi> {
+    pub(in crate::member) fn unreported_spis(&self) -> Vec<Spi> {
         self.keys
             .iter()
-            .filter(|key| key.volume.used && !key.volume.told)
+            .filter(|key| key.volume.nearly_exhausted && !key.volume.reported)
             .map(|key| key.spi)
             .collect()
     }
 
     /// Marks these nearly exhausted SAs as reported to a key server.
-    pub(in crate::member) fn told(&mut self, spis: &[Spi]) {
+    pub(in crate::member) fn mark_reported(&mut self, spis: &[Spi]) {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
-            key.volume.told = true;
+            key.volume.reported = true;
         }
     }
 
@@ -59,7 +59,7 @@ impl TrafficKeys {
     ///
     /// The successor must have been received at least `activation_delay` ago, so that all members
     /// have it.
-    pub(in crate::member) fn go_ahead(
+    pub(in crate::member) fn activate_successor_early(
         &mut self,
         spi: Spi,
         now: Instant,
@@ -73,11 +73,11 @@ impl TrafficKeys {
             .keys
             .iter_mut()
             .filter(|key| key.lineage() == lineage && key.spi != spi && key.activate_at >= since)
-            .filter(|key| key.will_be_used() && !key.volume.used)
+            .filter(|key| key.will_be_used() && !key.volume.nearly_exhausted)
             .min_by_key(|key| key.activate_at);
         match next {
             Some(next) if now >= next.received + activation_delay => {
-                next.ahead.get_or_insert(now);
+                next.early_activation.get_or_insert(now);
                 true
             }
             _ => false,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crds::member_config::FailureMode;
-use gdoi::crypto::{Encoding, HashAlgorithm};
+use gdoi::crypto::{DigestEncoding, HashAlgorithm};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::responder::{self, Event, PreSharedKeys, Responder};
 use gdoi::wire::{Delete, ExchangeType, GroupPolicy, Header, KeyDownload, NotifyType, TekPolicy};
@@ -13,7 +13,7 @@ use gikev2::wire::{Identification, RekeySpi};
 use gikev2::{Secret, Transmit};
 use gm_core::member::traffic_plan::Treatment;
 use gm_core::member::{
-    GdoiNames, GroupMember, GroupReport, GroupSettings, MemberEventKind, Protocol,
+    GdoiIdentities, GroupMember, GroupReport, GroupSettings, MemberEventKind, Protocol,
 };
 use test_support::SeededEntropy;
 
@@ -22,16 +22,16 @@ use crate::world::{member_address, server_address, settings};
 
 const KEY: &[u8] = b"a pre-shared key for the tests..";
 
-struct OneKey(Secret);
+struct SinglePsk(Secret);
 
-impl PreSharedKeys for OneKey {
+impl PreSharedKeys for SinglePsk {
     fn key(&self, _: IpAddr) -> Option<&Secret> {
         Some(&self.0)
     }
 }
 
 pub(super) fn key_server(key: &[u8]) -> Option<Responder> {
-    let keys = Box::new(OneKey(Secret::from_slice(key)));
+    let keys = Box::new(SinglePsk(Secret::from_slice(key)));
     Some(Responder::new(responder::Config::new(keys)))
 }
 
@@ -42,18 +42,18 @@ pub(super) struct World {
     /// The key servers. `None` represents a server that is down.
     pub(super) servers: Vec<Option<Responder>>,
     pub(super) policy: GroupPolicy,
-    pub(super) refusal: Option<NotifyType>,
+    pub(super) rejection: Option<NotifyType>,
     /// Sequence number of the last GROUPKEY-PUSH.
     pub(super) sequence: u32,
     /// A GROUPKEY-PUSH to deliver just before the next registration's keys.
-    pub(super) overtaking: Option<Vec<u8>>,
+    pub(super) racing_push: Option<Vec<u8>>,
     /// Number of Sender-IDs granted so far.
     pub(super) granted: u32,
     pub(super) events: Vec<MemberEventKind>,
     pub(super) acknowledgements: Vec<Transmit>,
 }
 
-fn keys_of(policy: &GroupPolicy) -> KeyDownload {
+fn key_download(policy: &GroupPolicy) -> KeyDownload {
     let key = |tek: &TekPolicy| {
         let mut keys = group::tek_keys(tek.spi);
         let (encryption, integrity) = tek.transform.key_lengths();
@@ -72,7 +72,7 @@ impl World {
     pub(super) fn new(mode: FailureMode) -> Self {
         let now = Instant::now();
         let settings = GroupSettings {
-            protocol: Protocol::Gdoi(GdoiNames {
+            protocol: Protocol::Gdoi(GdoiIdentities {
                 group: Identification::group(7),
                 member: None,
                 key_servers: Vec::new(),
@@ -86,9 +86,9 @@ impl World {
             member: GroupMember::new(vec![settings], mode, Vec::new(), now),
             servers: vec![key_server(KEY), key_server(KEY)],
             policy: group::policy(),
-            refusal: None,
+            rejection: None,
             sequence: 0,
-            overtaking: None,
+            racing_push: None,
             granted: 0,
             events: Vec::new(),
             acknowledgements: Vec::new(),
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Returns the SPIs currently used for sending.
-    pub(super) fn sealing(&self) -> Vec<u32> {
+    pub(super) fn outbound_spis(&self) -> Vec<u32> {
         let all = self.member.data_plane().associations.into_iter();
         all.filter(|sa| (sa.activate_at..sa.stop_sending_at).contains(&self.now))
             .map(|sa| sa.spi.0)
@@ -123,27 +123,27 @@ impl World {
     }
 
     /// Builds the next GROUPKEY-PUSH, protected by `kek`.
-    pub(super) fn build(
+    pub(super) fn build_push(
         &mut self,
         kek: RekeySpi,
         policy: &GroupPolicy,
         deletes: &[Delete],
     ) -> Vec<u8> {
         self.sequence += 1;
-        let keys = keys_of(policy);
+        let keys = key_download(policy);
         let message = PushMessage {
             sequence: self.sequence,
             deletes,
             update: (*policy != GroupPolicy::default()).then_some((policy, &keys)),
         };
-        let signer = group::signing_key(HashAlgorithm::Sha256, Encoding::DigestInfo);
+        let signer = group::signing_key(HashAlgorithm::Sha256, DigestEncoding::DigestInfo);
         sender::build(&message, &group::kek(kek), &signer, &mut self.entropy).expect("a PUSH")
     }
 
     /// Delivers a GROUPKEY-PUSH that contains only `teks`, protected by the initial KEK. Returns
     /// the datagram.
     pub(super) fn push(&mut self, teks: Vec<TekPolicy>) -> Vec<u8> {
-        let datagram = self.build(group::KEK, &only(teks), &[]);
+        let datagram = self.build_push(group::KEK, &policy_with_teks(teks), &[]);
         self.deliver(server_address(0), &datagram);
         datagram
     }
@@ -197,27 +197,27 @@ impl World {
         server.handle_datagram(self.now, sent.remote, sent.local, &sent.payload, entropy);
         let mut arriving = Vec::new();
         while let Some(event) = server.poll_event() {
-            let answered = match event {
-                Event::Registration { handle, .. } if self.refusal.is_some() => {
-                    server.refuse(handle, self.refusal, entropy)
+            let result = match event {
+                Event::Registration { handle, .. } if self.rejection.is_some() => {
+                    server.reject(handle, self.rejection, entropy)
                 }
                 Event::Registration { handle, .. } => {
                     server.offer(handle, self.policy.clone(), entropy)
                 }
                 Event::Accepted { handle, .. } => {
                     self.granted += 1;
-                    let mut keys = keys_of(&self.policy);
+                    let mut keys = key_download(&self.policy);
                     keys.sender_ids = Some(gdoi::wire::SenderIds {
                         bits: 12,
                         values: vec![self.granted],
                     });
-                    arriving.extend(self.overtaking.take());
+                    arriving.extend(self.racing_push.take());
                     let last = self.sequence - u32::from(!arriving.is_empty());
                     server.deliver(handle, &keys, last)
                 }
                 _ => Ok(()),
             };
-            answered.expect("the key server responds");
+            result.expect("the key server responds");
         }
         arriving.extend(std::iter::from_fn(|| server.poll_transmit()).map(|it| it.payload));
         for datagram in arriving {
@@ -226,7 +226,7 @@ impl World {
     }
 }
 
-pub(super) fn only(teks: Vec<TekPolicy>) -> GroupPolicy {
+pub(super) fn policy_with_teks(teks: Vec<TekPolicy>) -> GroupPolicy {
     GroupPolicy {
         teks,
         ..GroupPolicy::default()

@@ -8,27 +8,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// The fast retransmission is sent after the acknowledgement timeout divided by this value.
-const HURRY_FRACTION: u32 = 8;
+const FAST_RETRANSMIT_DIVISOR: u32 = 8;
 
 /// Maximum queue length at which every pass scans for members that left the group, so that a
 /// delivery finishes with its last acknowledgement. In a longer queue, a departure is only noticed
 /// when that member's next transmission is due.
-const FEW: usize = 64;
+const MAX_DEPARTURE_SCAN_LEN: usize = 64;
 
 /// Retransmission state for one member.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct RetransmitState {
     attempts: u32,
     /// Whether the fast retransmission of the current attempt has been sent.
-    hurried: bool,
+    fast_retransmitted: bool,
     /// Whether the member's acknowledgement is overdue. Set by the first fast retransmission.
-    late: bool,
+    ack_overdue: bool,
     due: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
-    progress: BTreeMap<u64, Progress>,
+pub(super) struct RecipientQueue {
+    progress: BTreeMap<u64, RetransmitState>,
     /// Registration IDs ordered by their next transmission time, with first transmissions at the
     /// front. Excludes members that are blocked by an earlier rekey.
     queue: BTreeSet<(Option<Instant>, u64)>,
@@ -36,24 +36,25 @@ pub(super) struct Waiting {
 
 /// The next delivery action for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum DeliveryStep {
     /// Send the rekey, either to start an attempt or as the attempt's fast retransmission.
-    Copy { hurry: bool },
+    Transmit { fast_retransmit: bool },
     /// Stop sending, because all attempts are exhausted.
     GiveUp,
 }
 
-impl Waiting {
+impl RecipientQueue {
     /// Adds a member. A `blocked` member is not scheduled until [`Self::unblock`] is called.
-    pub(super) fn add(&mut self, registration_id: u64, held: bool) {
-        self.progress.insert(registration_id, Progress::default());
-        if !held {
+    pub(super) fn insert(&mut self, registration_id: u64, blocked: bool) {
+        self.progress
+            .insert(registration_id, RetransmitState::default());
+        if !blocked {
             self.queue.insert((None, registration_id));
         }
     }
 
     /// Schedules a member that was blocked by an earlier rekey.
-    pub(super) fn release(&mut self, registration_id: u64) {
+    pub(super) fn unblock(&mut self, registration_id: u64) {
         if let Some(progress) = self.progress.get(&registration_id) {
             self.queue.insert((progress.due, registration_id));
         }
@@ -79,9 +80,9 @@ impl Waiting {
     }
 
     /// Returns whether the member is pending and its acknowledgement is overdue.
-    pub(super) fn is_late(&self, registration_id: u64) -> bool {
+    pub(super) fn is_ack_overdue(&self, registration_id: u64) -> bool {
         let progress = self.progress.get(&registration_id);
-        progress.is_some_and(|progress| progress.late)
+        progress.is_some_and(|progress| progress.ack_overdue)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -90,13 +91,17 @@ impl Waiting {
 
     /// Returns the registration IDs to scan for departed members. Returns nothing if more than
     /// `MAX_DEPARTURE_SCAN_LEN` are pending.
-    pub(super) fn few(&self) -> impl Iterator<Item = u64> + '_ {
-        let looked_at = if self.progress.len() <= FEW { FEW } else { 0 };
-        self.progress.keys().copied().take(looked_at)
+    pub(super) fn ids_to_scan(&self) -> impl Iterator<Item = u64> + '_ {
+        let limit = if self.progress.len() <= MAX_DEPARTURE_SCAN_LEN {
+            MAX_DEPARTURE_SCAN_LEN
+        } else {
+            0
+        };
+        self.progress.keys().copied().take(limit)
     }
 
     /// Returns the first member whose transmission is due at `now`, if any.
-    pub(super) fn due(&self, now: Instant) -> Option<u64> {
+    pub(super) fn peek_due(&self, now: Instant) -> Option<u64> {
         let (due, registration_id) = self.queue.first()?;
         due.is_none_or(|due| due <= now).then_some(*registration_id)
     }
@@ -108,44 +113,55 @@ impl Waiting {
     }
 
     /// Returns the next action for a member returned by [`Self::peek_due`].
-    pub(super) fn step(&self, registration_id: u64, acknowledges: bool, attempts: u32) -> Step {
+    pub(super) fn next_step(
+        &self,
+        registration_id: u64,
+        acknowledges: bool,
+        max_attempts: u32,
+    ) -> DeliveryStep {
         let progress = self.progress.get(&registration_id);
         let progress = progress.copied().unwrap_or_default();
-        let hurry = acknowledges && progress.attempts > 0 && !progress.hurried;
-        if !hurry && progress.attempts >= attempts {
-            Step::GiveUp
+        let fast_retransmit = acknowledges && progress.attempts > 0 && !progress.fast_retransmitted;
+        if !fast_retransmit && progress.attempts >= max_attempts {
+            DeliveryStep::GiveUp
         } else {
-            Step::Copy { hurry }
+            DeliveryStep::Transmit { fast_retransmit }
         }
     }
 
     /// Records a transmission to a member and schedules the next step within the acknowledgement
     /// `timeout`.
-    pub(super) fn sent(
+    pub(super) fn record_sent(
         &mut self,
         now: Instant,
         registration_id: u64,
-        hurry: bool,
+        fast_retransmit: bool,
         acknowledges: bool,
         timeout: Duration,
     ) {
         if let Some(progress) = self.progress.get_mut(&registration_id) {
             self.queue.remove(&(progress.due, registration_id));
-            progress.send(now, hurry, acknowledges, timeout);
+            progress.record_sent(now, fast_retransmit, acknowledges, timeout);
             self.queue.insert((progress.due, registration_id));
         }
     }
 }
 
-impl Progress {
-    fn send(&mut self, now: Instant, hurry: bool, acknowledges: bool, timeout: Duration) {
-        let soon = timeout / HURRY_FRACTION;
-        self.hurried = hurry;
-        self.late |= hurry;
-        self.attempts += u32::from(!hurry);
-        self.due = Some(match (hurry, acknowledges) {
-            (true, _) => now + timeout.saturating_sub(soon),
-            (false, true) => now + soon,
+impl RetransmitState {
+    fn record_sent(
+        &mut self,
+        now: Instant,
+        fast_retransmit: bool,
+        acknowledges: bool,
+        timeout: Duration,
+    ) {
+        let fast_retransmit_delay = timeout / FAST_RETRANSMIT_DIVISOR;
+        self.fast_retransmitted = fast_retransmit;
+        self.ack_overdue |= fast_retransmit;
+        self.attempts += u32::from(!fast_retransmit);
+        self.due = Some(match (fast_retransmit, acknowledges) {
+            (true, _) => now + timeout.saturating_sub(fast_retransmit_delay),
+            (false, true) => now + fast_retransmit_delay,
             (false, false) => now + timeout,
         });
     }

@@ -8,10 +8,10 @@ use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 use crate::state::State;
 use crate::state::command::{
-    Action, Command, CommandKey, Expectation, NewRekeySa, Register, Rekey, RekeyDatagrams,
+    Action, Command, CommandKey, NewRekeySa, Register, Rekey, RekeyDatagrams, RekeyPrecondition,
     RekeyReason,
 };
-use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
+use crate::state::key_tree::JOIN_ENTROPY_LEN;
 use crate::state::spi::RekeySaSpi;
 
 const GROUP_ID: u32 = 7;
@@ -54,7 +54,7 @@ impl Fixture {
                 acknowledgement_key: SecretBytes::new(vec![low; 32]),
                 fragmentation: true,
                 used_traffic_keys: Vec::new(),
-                tree_entropy: SecretBytes::new(vec![low; JOIN_ENTROPY_OCTETS]),
+                tree_entropy: SecretBytes::new(vec![low; JOIN_ENTROPY_LEN]),
                 key_server: String::new(),
             })));
         }
@@ -87,7 +87,7 @@ impl Fixture {
         let generation = self.group().generation;
         self.apply(Action::Rekey(Box::new(Rekey {
             group_id: GROUP_ID,
-            expected: Expectation {
+            expected: RekeyPrecondition {
                 generation,
                 spis_allocated: 0,
                 next_key_id: None,
@@ -112,7 +112,7 @@ impl Fixture {
         self.state.group(GROUP_ID).expect("the group")
     }
 
-    fn begin(&self, delivery: &mut Delivery, now: Instant) {
+    fn begin(&self, delivery: &mut RekeyDelivery, now: Instant) {
         self.group()
             .sent
             .undelivered()
@@ -121,7 +121,11 @@ impl Fixture {
 
     /// Runs the delivery at `now`. Returns the `(registration ID, rekey number)` pairs that were
     /// sent, and the finished deliveries.
-    fn run(&self, delivery: &mut Delivery, now: Instant) -> (Vec<(u64, u64)>, Vec<Finished>) {
+    fn run(
+        &self,
+        delivery: &mut RekeyDelivery,
+        now: Instant,
+    ) -> (Vec<(u64, u64)>, Vec<DeliveryReport>) {
         let mut sent_to = Vec::new();
         let finished =
             delivery.handle_timeout(now, self.group(), &mut |recipient, sent| match recipient {
@@ -134,15 +138,15 @@ impl Fixture {
 
 const UNICAST: &str = r#""Unicast""#;
 
-fn after(milliseconds: u64) -> Duration {
+fn millis(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
 #[test]
-fn members_are_served_in_batches_that_acknowledgements_speed_up() {
+fn acknowledgements_free_batch_capacity() {
     let mut fixture = Fixture::new(8, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0, [(1, 1), (2, 1), (3, 1)]);
     assert!(delivery.handle_acknowledgement(now, 1, 2));
@@ -151,12 +155,12 @@ fn members_are_served_in_batches_that_acknowledgements_speed_up() {
         "a duplicate acknowledgement should be ignored"
     );
     assert_eq!(fixture.run(&mut delivery, now).0, [(4, 1)]);
-    assert_eq!(delivery.poll_timeout(), Some(now + BATCH_PAUSE));
+    assert_eq!(delivery.poll_timeout(), Some(now + BATCH_INTERVAL));
     assert_eq!(
-        fixture.run(&mut delivery, now + BATCH_PAUSE).0,
+        fixture.run(&mut delivery, now + BATCH_INTERVAL).0,
         [(5, 1), (6, 1), (7, 1)]
     );
-    assert_eq!(delivery.acknowledged(1), Some(1));
+    assert_eq!(delivery.acknowledged_count(1), Some(1));
 }
 
 // GET VPN row 89
@@ -166,7 +170,7 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
         let batch = RekeyPolicy::default().batch_size;
         let mut fixture = Fixture::with_batches(members, true, UNICAST, batch);
         fixture.rekey(RekeyReason::Triggered, Some(0));
-        let (mut delivery, start) = (Delivery::default(), Instant::now());
+        let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
         fixture.begin(&mut delivery, start);
         let mut bursts = Vec::new();
         let mut served = std::collections::BTreeSet::new();
@@ -189,10 +193,10 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
 }
 
 #[test]
-fn an_attempt_is_two_copies_and_after_the_last_the_member_counts_as_silent() {
+fn sends_twice_per_attempt_then_reports_unacknowledged_member() {
     let mut fixture = Fixture::new(1, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, start) = (Delivery::default(), Instant::now());
+    let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, start);
     let mut copies = Vec::new();
     let finished = loop {
@@ -203,42 +207,42 @@ fn an_attempt_is_two_copies_and_after_the_last_the_member_counts_as_silent() {
             break finished;
         }
     };
-    assert_eq!(copies, [after(0), after(100), after(800), after(900)]);
+    assert_eq!(copies, [millis(0), millis(100), millis(800), millis(900)]);
     assert_eq!(
         finished,
-        [Finished {
+        [DeliveryReport {
             number: 1,
-            silent: vec![1]
+            unacknowledged: vec![1]
         }]
     );
     assert!(delivery.is_idle());
 }
 
 #[test]
-fn a_member_that_cannot_acknowledge_gets_every_copy_and_is_never_silent() {
+fn member_without_ack_support_gets_all_attempts_and_is_not_reported() {
     let mut fixture = Fixture::new(1, false, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0.len(), 1);
-    assert_eq!(fixture.run(&mut delivery, now + after(800)).0.len(), 1);
-    let (sent, finished) = fixture.run(&mut delivery, now + after(1_600));
+    assert_eq!(fixture.run(&mut delivery, now + millis(800)).0.len(), 1);
+    let (sent, finished) = fixture.run(&mut delivery, now + millis(1_600));
     assert!(sent.is_empty());
     assert_eq!(
         finished,
-        [Finished {
+        [DeliveryReport {
             number: 1,
-            silent: Vec::new()
+            unacknowledged: Vec::new()
         }]
     );
 }
 
 #[test]
-fn a_member_gets_rekeys_in_their_order() {
+fn delivers_rekeys_to_each_member_in_order() {
     let mut fixture = Fixture::new(2, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
     fixture.rekey(RekeyReason::Triggered, Some(1));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0, [(1, 1), (2, 1)]);
     delivery.handle_acknowledgement(now, 1, 1);
@@ -252,36 +256,36 @@ fn a_member_gets_rekeys_in_their_order() {
     assert_eq!(sent, [(2, 2)]);
     assert_eq!(
         finished,
-        [Finished {
+        [DeliveryReport {
             number: 1,
-            silent: Vec::new()
+            unacknowledged: Vec::new()
         }]
     );
 }
 
 #[test]
-fn a_multicast_rekey_is_repeated_and_over_after_the_last_copy() {
+fn multicast_delivery_finishes_after_last_retransmission() {
     let mut fixture = Fixture::new(
         5,
         true,
         r#"{"Multicast": {"address": "239.1.2.3", "port": 848, "hopLimit": 8}}"#,
     );
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now), (vec![(0, 1)], Vec::new()));
-    assert_eq!(fixture.run(&mut delivery, now + after(499)).0, []);
-    let (sent, finished) = fixture.run(&mut delivery, now + after(500));
+    assert_eq!(fixture.run(&mut delivery, now + millis(499)).0, []);
+    let (sent, finished) = fixture.run(&mut delivery, now + millis(500));
     assert_eq!((sent.len(), finished.len()), (1, 1));
 }
 
 #[test]
-fn the_third_rekey_waits_for_the_second_when_the_first_is_over() {
+fn acknowledgement_unblocks_only_the_next_rekey() {
     let mut fixture = Fixture::new(1, true, UNICAST);
     for message_id in 0..3 {
         fixture.rekey(RekeyReason::Triggered, Some(message_id));
     }
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     for number in 1..=3 {
         assert_eq!(fixture.run(&mut delivery, now).0, [(1, number)]);
@@ -292,11 +296,11 @@ fn the_third_rekey_waits_for_the_second_when_the_first_is_over() {
 }
 
 #[test]
-fn a_member_that_gives_up_on_one_rekey_is_tried_with_the_next() {
+fn sends_next_rekey_after_attempts_are_exhausted() {
     let mut fixture = Fixture::new(1, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
     fixture.rekey(RekeyReason::Triggered, Some(1));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     let mut sent = Vec::new();
     while !delivery.is_idle() {
@@ -308,10 +312,10 @@ fn a_member_that_gives_up_on_one_rekey_is_tried_with_the_next() {
 }
 
 #[test]
-fn a_rekey_ends_with_its_last_acknowledgement_although_another_member_left() {
+fn delivery_does_not_wait_for_removed_member() {
     let mut fixture = Fixture::new(2, true, UNICAST);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
     assert_eq!(fixture.run(&mut delivery, now).0.len(), 2);
     fixture.apply(Action::RemoveMembers {
@@ -323,44 +327,44 @@ fn a_rekey_ends_with_its_last_acknowledgement_although_another_member_left() {
 }
 
 #[test]
-fn a_member_that_registers_again_missed_what_it_should_have_acknowledged() {
-    let silent_after = |wait: Duration, acknowledges: bool| {
+fn reregistration_counts_overdue_rekeys_as_missed() {
+    let unacknowledged_after = |wait: Duration, acknowledges: bool| {
         let mut fixture = Fixture::new(1, acknowledges, UNICAST);
         fixture.rekey(RekeyReason::Triggered, Some(0));
         fixture.rekey(RekeyReason::Triggered, Some(1));
-        let (mut delivery, start) = (Delivery::default(), Instant::now());
+        let (mut delivery, start) = (RekeyDelivery::default(), Instant::now());
         fixture.begin(&mut delivery, start);
         fixture.run(&mut delivery, start);
         let now = start + wait;
         fixture.run(&mut delivery, now);
-        delivery.handle_replaced(now, 1);
+        delivery.handle_reregistration(now, 1);
         let finished = fixture.run(&mut delivery, now).1;
         assert!(delivery.is_idle());
-        let silent = finished.into_iter().map(|finished| finished.silent);
-        silent.collect::<Vec<_>>()
+        let unacknowledged = finished.into_iter().map(|finished| finished.unacknowledged);
+        unacknowledged.collect::<Vec<_>>()
     };
-    assert_eq!(silent_after(after(100), true), [vec![1], vec![1]]);
+    assert_eq!(unacknowledged_after(millis(100), true), [vec![1], vec![1]]);
     // The member may simply have restarted while the rekey was in flight.
-    let nobody: [Vec<u64>; 2] = Default::default();
-    assert_eq!(silent_after(after(99), true), nobody);
-    assert_eq!(silent_after(after(800), false), nobody);
+    let none_missed: [Vec<u64>; 2] = Default::default();
+    assert_eq!(unacknowledged_after(millis(99), true), none_missed);
+    assert_eq!(unacknowledged_after(millis(800), false), none_missed);
 }
 
 #[test]
 fn thousands_of_members_get_one_copy_each_when_all_acknowledge() {
     let mut fixture = Fixture::with_batches(2_000, true, UNICAST, 30);
     fixture.rekey(RekeyReason::Triggered, Some(0));
-    let (mut delivery, now) = (Delivery::default(), Instant::now());
+    let (mut delivery, now) = (RekeyDelivery::default(), Instant::now());
     fixture.begin(&mut delivery, now);
-    let (mut sent, mut over) = fixture.run(&mut delivery, now);
+    let (mut sent, mut reports) = fixture.run(&mut delivery, now);
     let mut acknowledged = 0;
-    while over.is_empty() {
+    while reports.is_empty() {
         let (member, number) = sent[acknowledged];
         acknowledged += 1;
         assert!(delivery.handle_acknowledgement(now, number, member));
         let (more, finished) = fixture.run(&mut delivery, now);
         sent.extend(more);
-        over = finished;
+        reports = finished;
     }
     assert_eq!((sent.len(), acknowledged), (2_000, 2_000));
 }

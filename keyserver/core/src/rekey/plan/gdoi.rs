@@ -8,9 +8,9 @@ use gdoi::wire::Delete;
 use gikev2::Entropy;
 use gikev2::wire::{RekeySpi, Spi};
 
-use super::Planner;
+use super::RekeyPlanner;
 use crate::error::PlanError;
-use crate::gdoi_policy::{self, Told};
+use crate::gdoi_policy::{self, GdoiPayloads};
 use crate::group_policy;
 use crate::state::command::{Rekey, RekeyReason};
 use crate::state::group::Group;
@@ -22,15 +22,15 @@ use crate::state::traffic_key::Associations;
 ///
 /// Returns `None` if the group does not use GDOI or there is nothing to send.
 pub(super) fn build(
-    planner: &Planner<'_>,
+    planner: &RekeyPlanner<'_>,
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
     sequence: u32,
-    shuts_out: bool,
+    force_reregistration: bool,
     entropy: &mut dyn Entropy,
 ) -> Result<Option<Vec<u8>>, PlanError> {
-    let (Some(gdoi), Some(carrier), Some(signing_key)) = (
+    let (Some(gdoi), Some(current_sa), Some(signing_key)) = (
         &group.policy.registration.gdoi,
         &group.rekey_sa,
         &group.signing_key,
@@ -38,13 +38,15 @@ pub(super) fn build(
         return Ok(None);
     };
     // A group that has only just enabled GDOI has no GDOI KEK yet.
-    let Some(kek) = gdoi_policy::kek(carrier) else {
+    let Some(kek) = gdoi_policy::kek(current_sa) else {
         return Ok(None);
     };
     let signer = gdoi_policy::signer(signing_key, gdoi).ok_or(PlanError::SigningKey)?;
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
-    let shuts_out = shuts_out || policy.registration.gdoi.is_none() || excludes_one(group, rekey);
-    let (deletes, told) = if shuts_out || rekey.reason == RekeyReason::Epoch {
+    let force_reregistration = force_reregistration
+        || policy.registration.gdoi.is_none()
+        || excludes_kek_holder(group, rekey);
+    let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
         // Delete all keys, because the only way to exclude a GDOI member is to make all other GDOI
         // members re-register. A new epoch needs the same, because Sender-IDs restart. A router
         // that kept a TEK could use it with a Sender-ID that another member had before.
@@ -53,16 +55,18 @@ pub(super) fn build(
     } else {
         let retired: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
         let deletes = Some(retired).filter(|spis| !spis.is_empty());
-        let told = told(planner, group, associations, rekey)?;
-        (deletes.map(Delete::Teks).into_iter().collect(), told)
+        let payloads = build_payloads(planner, group, associations, rekey)?;
+        (deletes.map(Delete::Teks).into_iter().collect(), payloads)
     };
-    if deletes.is_empty() && told.is_none() {
+    if deletes.is_empty() && payloads.is_none() {
         return Ok(None);
     }
     let message = PushMessage {
         sequence,
         deletes: &deletes,
-        update: told.as_ref().map(|told| (&told.policy, &told.keys)),
+        update: payloads
+            .as_ref()
+            .map(|payloads| (&payloads.policy, &payloads.keys)),
     };
     let datagram = sender::build(&message, &kek, &signer, entropy);
     datagram.map(Some).map_err(PlanError::Push)
@@ -70,44 +74,45 @@ pub(super) fn build(
 
 /// Returns whether the rekey excludes a member that may know the GDOI KEK. An unregistered member
 /// counts too, because it may have used GDOI earlier.
-fn excludes_one(group: &Group, rekey: &Rekey) -> bool {
+fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded();
-    let speaks = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
-    excluded.any(|it| it.remote.port() == 0 || speaks(it.registration_id))
+    let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
+    excluded.any(|it| it.remote.port() == 0 || may_know_kek(it.registration_id))
 }
 
-fn told(
-    planner: &Planner<'_>,
+fn build_payloads(
+    planner: &RekeyPlanner<'_>,
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
-) -> Result<Option<Told>, PlanError> {
+) -> Result<Option<GdoiPayloads>, PlanError> {
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
     let time = planner.time;
-    let mut told = Told::default();
+    let mut payloads = GdoiPayloads::default();
     if let Some(sa) = &rekey.rekey_sa {
         let next = group.next_signing_key.as_ref();
         let next = next.filter(|_| rekey.adopts_signing_key);
         let signing_key = next.or(group.signing_key.as_ref());
         let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
-        told.add_kek(policy, &sa.begun(time), signing_key, time)
+        payloads
+            .add_kek(policy, &sa.to_rekey_sa(time), signing_key, time)
             .ok_or(PlanError::SigningKey)?;
     }
-    let mut new = group_policy::current_and_staged(associations, time);
-    new.retain(|entry| rekey.brings(entry.key.spi));
-    let mut first = None;
+    let mut new = group_policy::current_and_staged_keys(associations, time);
+    new.retain(|entry| rekey.adds_traffic_key(entry.key.spi));
+    let mut first_activation_ms = None;
     for entry in new {
-        told.add_tek(&entry, policy.direction, time);
+        payloads.add_tek(&entry, policy.direction, time);
         let activates = entry.key.activates.millis_since(time);
-        first = Some(first.unwrap_or(activates).min(activates));
+        first_activation_ms = Some(first_activation_ms.unwrap_or(activates).min(activates));
     }
-    if let Some(first) = first {
+    if let Some(first_activation_ms) = first_activation_ms {
         // GDOI has one activation delay for all keys, so use the earliest. Receivers also accept
         // packets under a key that has not activated yet.
-        let first = u32::try_from(first).unwrap_or(u32::MAX);
-        let delay = first.max(policy.activation_delay_ms);
-        told.set_delays(delay, policy.deactivation_delay_ms);
+        let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
+        let delay = first_activation_ms.max(policy.activation_delay_ms);
+        payloads.set_delays(delay, policy.deactivation_delay_ms);
     }
-    let says_something = told.policy.kek.is_some() || !told.policy.teks.is_empty();
-    Ok(says_something.then_some(told))
+    let has_keys = payloads.policy.kek.is_some() || !payloads.policy.teks.is_empty();
+    Ok(has_keys.then_some(payloads))
 }

@@ -5,9 +5,9 @@ use gikev2::rekey::key_tree::KeyTreeError;
 use gikev2::rekey::sender::{self, KeyUpdate, NewRekeyKey, RekeyMessage};
 use gikev2::wire::{Delete, ProtocolId, Spi, WrappedKey};
 
-use super::Planner;
+use super::RekeyPlanner;
 use crate::error::PlanError;
-use crate::group_policy::{self, GroupWide};
+use crate::group_policy::{self, GroupWideParams};
 use crate::keying_material;
 use crate::rekey::signing;
 use crate::state::command::{NewRekeySa, Rekey, RekeyReason};
@@ -15,7 +15,7 @@ use crate::state::group::Group;
 use crate::state::traffic_key::Associations;
 
 /// Maximum number of SPIs in one Delete payload.
-const SPIS_PER_DELETE: usize = 256;
+const MAX_SPIS_PER_DELETE: usize = 256;
 
 /// The kind of member exclusion in a rekey, which determines how the new Rekey SA's key is
 /// distributed.
@@ -26,34 +26,40 @@ enum Exclusion {
         sa_keys: Vec<WrappedKey>,
         wrap_keys: Vec<WrappedKey>,
     },
-    Everybody,
+    AllMembers,
 }
 
 /// Builds the GSA_REKEY datagrams for `rekey`. `associations` are the group's SAs after the rekey.
 pub(super) fn build(
-    planner: &Planner<'_>,
+    planner: &RekeyPlanner<'_>,
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
     message_id: u32,
 ) -> Result<Vec<Vec<u8>>, PlanError> {
-    let carrier = group.rekey_sa.as_ref().ok_or(PlanError::NotEstablished)?;
+    let current_sa = group.rekey_sa.as_ref().ok_or(PlanError::NotEstablished)?;
     let signing_key = group.signing_key.as_ref();
     let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
     let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
     let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
-    let exclusion = announced.map_or(Ok(Exclusion::None), |sa| exclusion(group, sa))?;
+    let exclusion = announced.map_or(Ok(Exclusion::None), |sa| build_exclusion(group, sa))?;
 
-    let mut entries = group_policy::current_and_staged(associations, time);
-    let minimal = is_minimal(planner, rekey.reason);
+    let mut entries = group_policy::current_and_staged_keys(associations, time);
+    let incremental = is_incremental(planner, rekey.reason);
     entries.retain(|entry| {
-        announces_traffic_keys(rekey.reason) && (!minimal || rekey.brings(entry.key.spi))
+        announces_traffic_keys(rekey.reason)
+            && (!incremental || rekey.adds_traffic_key(entry.key.spi))
     });
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
-    let of_sa = |sa: &NewRekeySa| group_policy::rekey_policy(&sa.begun(time), policy, time, None);
+    let rekey_sa_policy =
+        |sa: &NewRekeySa| group_policy::rekey_policy(&sa.to_rekey_sa(time), policy, time, None);
     let data = entries.iter().map(|it| group_policy::data_policy(it, time));
-    let policies = announced.map(of_sa).into_iter().chain(data).collect();
-    let group_wide = group_policy::group_wide(&GroupWide {
+    let policies = announced
+        .map(rekey_sa_policy)
+        .into_iter()
+        .chain(data)
+        .collect();
+    let group_wide = group_policy::group_wide_policy(&GroupWideParams {
         policy,
         revision: group
             .policy_revision
@@ -61,28 +67,30 @@ pub(super) fn build(
         transport: &group.policy.rekey.transport,
         associations,
         pseudotime_ms: group.pseudotime_ms(time),
-        sender: false,
+        assigns_sender_ids: false,
         // The access list makes up most of a message, so include it only if some member may lack
         // it.
-        complete: rekey.policy.is_some() || !(planner.all_have_list || minimal),
+        include_access_list: rekey.policy.is_some()
+            || !(planner.all_have_access_list || incremental),
         next_signing_key: group
             .announced_signing_key()
             .filter(|_| !rekey.adopts_signing_key),
     });
-    let gsa = group_policy::payload(policies, group_wide);
+    let gsa = group_policy::gsa_payload(policies, group_wide);
 
-    let excludes_all = begins_epoch || matches!(exclusion, Exclusion::Everybody);
+    let excludes_all = begins_epoch || matches!(exclusion, Exclusion::AllMembers);
     let deletes = match rekey.reason {
         // All members re-register and keep their traffic keys until the new epoch's keys activate.
         RekeyReason::Epoch => vec![Delete::exclusion()],
-        _ if excludes_all => vec![Delete::all_data(), Delete::exclusion()],
-        _ => deletes(rekey),
+        _ if excludes_all => vec![Delete::all_data_sas(), Delete::exclusion()],
+        _ => delete_payloads(rekey),
     };
     let secrets: Vec<(Spi, Secret)> = entries
         .iter()
         .map(|entry| (entry.key.spi.into(), entry.key.keying_material.to_secret()))
         .collect();
-    let new_sa_key = announced.map(|sa| (sa.spi, keying_material::own(&sa.keying_material)));
+    let new_sa_key =
+        announced.map(|sa| (sa.spi, keying_material::gikev2_keys(&sa.keying_material)));
     let auth_key = group
         .next_signing_key
         .as_ref()
@@ -99,12 +107,12 @@ pub(super) fn build(
                 keys.wrap_keys = wrap_keys;
                 NewRekeyKey::Wrapped(sa_keys)
             }
-            Exclusion::None | Exclusion::Everybody => NewRekeyKey::Plain(secret),
+            Exclusion::None | Exclusion::AllMembers => NewRekeyKey::Plain(secret),
         };
         keys.rekey = Some(((*spi).into(), new_key));
     }
     let message = RekeyMessage {
-        spi: carrier.spi.into(),
+        spi: current_sa.spi.into(),
         message_id,
         gsa: (!excludes_all).then_some(&gsa),
         keys: if excludes_all {
@@ -117,12 +125,13 @@ pub(super) fn build(
     };
     // Use IKE fragmentation only if all members negotiated it. Otherwise send a single datagram,
     // which may need IP fragmentation (RFC 9838 §2.4.1.2).
-    let fragment_size = Some(planner.fragment_size).filter(|_| group.members.all_take_fragments());
-    let carrier_keys = keying_material::of(&carrier.keying_material)?;
+    let fragment_size =
+        Some(planner.fragment_size).filter(|_| group.members.all_support_fragmentation());
+    let current_sa_keys = keying_material::rekey_sa_keys(&current_sa.keying_material)?;
     let signer = signing::signer(signing_key)?;
     Ok(sender::build(
         &message,
-        &carrier_keys,
+        &current_sa_keys,
         &signer,
         fragment_size,
     )?)
@@ -150,7 +159,7 @@ const fn announces_traffic_keys(reason: RekeyReason) -> bool {
 
 /// Returns whether the message can omit the existing traffic keys and the access list. A scheduled
 /// TEK rekey can do so if all members acknowledged the earlier keys.
-fn is_minimal(planner: &Planner<'_>, reason: RekeyReason) -> bool {
+fn is_incremental(planner: &RekeyPlanner<'_>, reason: RekeyReason) -> bool {
     match reason {
         RekeyReason::TrafficKey => planner.all_acknowledged,
         RekeyReason::KeyEncryptionKey | RekeyReason::Eviction => true,
@@ -158,9 +167,9 @@ fn is_minimal(planner: &Planner<'_>, reason: RekeyReason) -> bool {
     }
 }
 
-fn deletes(rekey: &Rekey) -> Vec<Delete> {
+fn delete_payloads(rekey: &Rekey) -> Vec<Delete> {
     let spis: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
-    spis.chunks(SPIS_PER_DELETE)
+    spis.chunks(MAX_SPIS_PER_DELETE)
         .map(|spis| Delete::Data {
             protocol: ProtocolId::ESP,
             spis: spis.to_vec(),
@@ -168,22 +177,23 @@ fn deletes(rekey: &Rekey) -> Vec<Delete> {
         .collect()
 }
 
-fn exclusion(group: &Group, sa: &NewRekeySa) -> Result<Exclusion, PlanError> {
+fn build_exclusion(group: &Group, sa: &NewRekeySa) -> Result<Exclusion, PlanError> {
     let Some(update) = &sa.tree else {
         return Ok(Exclusion::None);
     };
     let mut tree = group.tree.duplicate()?;
     let change = update.to_change();
     tree.apply(&change)?;
-    let keys = match tree.exclusion_keys(&change, &keying_material::own(&sa.keying_material)) {
-        Ok(keys) => keys,
-        Err(KeyTreeError::Malformed) if tree.leaves().next().is_none() => {
-            return Ok(Exclusion::Everybody);
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let keys =
+        match tree.exclusion_keys(&change, &keying_material::gikev2_keys(&sa.keying_material)) {
+            Ok(keys) => keys,
+            Err(KeyTreeError::Malformed) if tree.leaves().next().is_none() => {
+                return Ok(Exclusion::AllMembers);
+            }
+            Err(error) => return Err(error.into()),
+        };
     if keys.sa_keys.is_empty() {
-        return Ok(Exclusion::Everybody);
+        return Ok(Exclusion::AllMembers);
     }
     Ok(Exclusion::Wrapped {
         sa_keys: keys.sa_keys,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::{AdminAnswer, AdminTicket};
+use super::{AdminResponse, AdminTicket};
 use crate::audit::AuditEvent;
 use crate::server::KeyServer;
 use crate::state::membership::Member;
@@ -26,7 +26,7 @@ impl KeyServer {
             .filter_map(|id| group?.members.get(*id))
             .collect();
         if departed.is_empty() {
-            return self.desk.answered(AdminAnswer::Done);
+            return self.admin_requests.respond_immediately(AdminResponse::Done);
         }
         let name = self.group_name(group_id);
         self.audit
@@ -38,6 +38,6 @@ impl KeyServer {
             }));
         let ids = departed.iter().map(|member| member.registration_id);
         let key = self.propose_removal(now, group_id, ids.collect(), entropy);
-        self.desk.issue(Some(key))
+        self.admin_requests.issue_ticket(Some(key))
     }
 }

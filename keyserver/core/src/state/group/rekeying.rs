@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use crds::policy::RekeyTransport;
 
-use super::{Group, Moment};
-use crate::outcome::{Outcome, Refused};
+use super::{ApplyContext, Group};
+use crate::outcome::{CommandError, Outcome};
 use crate::state::command::{NewTrafficKey, Rekey, RekeyDatagrams, RekeyReason};
 use crate::state::key_tree::GroupTree;
-use crate::state::sender_id::SenderIds;
+use crate::state::sender_id::SenderIdAllocator;
 use crate::state::sent_rekeys::SentRekey;
-use crate::state::signing_key::Announcement;
+use crate::state::signing_key::SigningKeyAnnouncement;
 use crate::state::traffic_key::Associations;
 
 impl Group {
     /// Checks that a rekey was planned against the current state and is internally consistent.
     pub(in crate::state) fn check_rekey(&self, rekey: &Rekey) -> Result<(), Outcome> {
-        let inconsistent = Err(Outcome::Refused(Refused::Inconsistent));
+        let inconsistent = Err(Outcome::Refused(CommandError::Inconsistent));
         let (expected, next_key_id) = (&rekey.expected, self.tree.tree().next_key_id());
         if expected.generation != self.generation
             || expected.next_key_id.is_some_and(|id| id != next_key_id)
@@ -42,21 +42,24 @@ impl Group {
         }
         // A member without IKE fragmentation support may have registered between planning and
         // commit.
-        let cut = rekey.message.as_ref().is_some_and(RekeyDatagrams::is_cut);
-        if cut && !self.members.all_take_fragments() {
+        let fragmented = rekey
+            .message
+            .as_ref()
+            .is_some_and(RekeyDatagrams::is_fragmented);
+        if fragmented && !self.members.all_support_fragmentation() {
             return Err(Outcome::Superseded);
         }
-        let starts = |key: &NewTrafficKey| {
-            let begun = rekey.new_associations.iter().map(|new| new.number);
-            let mut numbers = begun.chain(self.associations.in_force().map(|it| it.number));
+        let is_valid_key = |key: &NewTrafficKey| {
+            let added = rekey.new_associations.iter().map(|new| new.number);
+            let mut numbers = added.chain(self.associations.active().map(|it| it.number));
             let known = numbers.any(|number| number == key.association);
             known && [4, 6].contains(&key.family) && key.activates < key.ends
         };
-        if !rekey.traffic_keys.iter().all(starts) {
+        if !rekey.traffic_keys.iter().all(is_valid_key) {
             return inconsistent;
         }
         let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
-        let mut highest = self.associations.highest();
+        let mut highest = self.associations.highest_number();
         for new in &rekey.new_associations {
             let mut associations = policy.security_associations.iter();
             let known = associations.any(|sa| sa.name == new.name);
@@ -71,10 +74,14 @@ impl Group {
     }
 
     /// Applies a rekey that [`Self::check_rekey`] accepted.
-    pub(in crate::state) fn rekey(&mut self, rekey: &Rekey, moment: &Moment) -> Outcome {
-        let told_epoch = self.epoch;
+    pub(in crate::state) fn apply_rekey(
+        &mut self,
+        rekey: &Rekey,
+        context: &ApplyContext,
+    ) -> Outcome {
+        let recipient_epoch = self.epoch;
         let transport = self.policy.rekey.transport.clone();
-        let last_end = self.associations.keys().map(|key| key.ends).max();
+        let last_expiry = self.associations.keys().map(|key| key.ends).max();
         self.associations = self.associations_after(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
@@ -105,17 +112,17 @@ impl Group {
             // The other excluded members are only removed. If they share the evicted member's
             // certificate, they cannot use it until that member is readmitted.
             for id in excluded {
-                self.members.take(id);
+                self.members.remove(id);
             }
             if let Some(update) = &new.tree {
                 // This cannot fail, because `check_rekey` verified the Key ID that the update was
                 // planned for.
                 if self.tree.apply(update).is_ok() {
-                    self.members.freed(update.removed_leaves());
+                    self.members.free_leaves(update.removed_leaves());
                     self.exclusion_wanted = false;
                 }
             }
-            self.rekey_sa = Some(new.begun(moment.time));
+            self.rekey_sa = Some(new.to_rekey_sa(context.time));
         }
         match rekey.reason {
             RekeyReason::Eviction => self.eviction_pending = true,
@@ -127,26 +134,26 @@ impl Group {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
             // Every member of the epoch is a recipient, because they all registered before this
             // command.
-            let addressed = self.members.of_epoch(told_epoch);
+            let addressed = self.members.count_in_epoch(recipient_epoch);
             let number = self.sent.next_number();
             self.sent.push(SentRekey {
                 number,
                 reason: rekey.reason,
                 message: message.clone(),
                 transport,
-                committed: moment.time,
-                committed_unix_ms: moment.unix_ms,
-                epoch: told_epoch,
-                before_registration: moment.next_registration_id,
+                committed: context.time,
+                committed_unix_ms: context.unix_ms,
+                epoch: recipient_epoch,
+                before_registration: context.next_registration_id,
                 addressed,
                 silent: 0,
                 delivered: addressed == 0,
             });
             if self.announcement.is_none() && self.announced_signing_key().is_some() {
-                self.announcement = Some(Announcement {
+                self.announcement = Some(SigningKeyAnnouncement {
                     first_rekey: number,
-                    until: last_end.unwrap_or(moment.time),
-                    unaware: self.unaware_members(),
+                    until: last_expiry.unwrap_or(context.time),
+                    unaware: self.members_awaiting_signing_key(),
                 });
             }
             number
@@ -161,7 +168,7 @@ impl Group {
     ///
     /// With unicast, only members that send acknowledgements are tracked. Other members learn the
     /// key when it becomes active, as in RFC 9838.
-    fn unaware_members(&self) -> BTreeSet<u64> {
+    fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.current_members()
             .filter(|member| member.acknowledges || !unicast)
@@ -177,10 +184,10 @@ impl Group {
         if rekey.reason == RekeyReason::Epoch {
             after.drop_keys();
         }
-        after.follow(policies);
+        after.apply_policies(policies);
         for new in &rekey.new_associations {
             if let Some(policy) = policies.iter().find(|policy| policy.name == new.name) {
-                after.begin(new.number, policy.clone());
+                after.insert(new.number, policy.clone());
             }
         }
         for change in &rekey.rescheduled {
@@ -208,42 +215,52 @@ impl Group {
         self.epoch += 1;
         self.epoch_wanted = false;
         self.exclusion_wanted = false;
-        self.sender_ids = SenderIds::default();
+        self.sender_ids = SenderIdAllocator::default();
         self.tree = GroupTree::default();
-        self.members.forget_departed();
+        self.members.clear_departed();
     }
 
-    pub(in crate::state) fn delivered(&mut self, number: u64, silent: &[u64]) {
-        let Some(rekey) = self.sent.finish(number, silent.len()).cloned() else {
+    pub(in crate::state) fn mark_delivered(&mut self, number: u64, unacknowledged: &[u64]) {
+        let Some(rekey) = self
+            .sent
+            .mark_delivered(number, unacknowledged.len())
+            .cloned()
+        else {
             return;
         };
         // Multicast rekeys are not acknowledged, so only a unicast rekey advances the announcement.
         if rekey.transport == RekeyTransport::Unicast
             && let Some(announcement) = &mut self.announcement
         {
-            announcement.delivered(&rekey, silent, &self.members);
+            announcement.record_delivery(&rekey, unacknowledged, &self.members);
         }
-        if self.policy.registration.gdoi.is_none() && rekey.message.of(true).next().is_some() {
+        if self.policy.registration.gdoi.is_none()
+            && rekey.message.for_protocol(true).next().is_some()
+        {
             // This rekey notified the GDOI members that the group no longer allows GDOI, so remove
             // them.
-            let shut_out = self.members.iter().filter(|it| it.speaks_gdoi());
-            let shut_out: Vec<u64> = shut_out.map(|member| member.registration_id).collect();
-            self.remove_members(&shut_out);
+            let gdoi_members = self.members.iter().filter(|it| it.uses_gdoi());
+            let gdoi_members: Vec<u64> =
+                gdoi_members.map(|member| member.registration_id).collect();
+            self.remove_members(&gdoi_members);
         }
         if rekey.epoch == self.epoch {
             self.members
-                .acknowledged(silent, |member| rekey.addresses(member));
+                .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
             // Remove the old epoch's members, which have now been asked to re-register or are
             // unreachable. Only do so for the epoch rekey itself. An earlier rekey may finish
             // first, and members removed at that point would never receive the epoch rekey.
-            let told = self.members.iter().filter(|member| rekey.addresses(member));
-            let outdated: Vec<u64> = told.map(|member| member.registration_id).collect();
+            let recipients = self
+                .members
+                .iter()
+                .filter(|member| rekey.has_recipient(member));
+            let outdated: Vec<u64> = recipients.map(|member| member.registration_id).collect();
             for id in outdated {
-                self.members.take(id);
+                self.members.remove(id);
             }
         }
-        self.sent.forget_delivered();
+        self.sent.prune_delivered();
     }
 }
 
@@ -254,11 +271,11 @@ mod tests {
     use super::*;
     use crate::log_time::LogTime;
     use crate::secret::SecretBytes;
-    use crate::state::command::{Expectation, NewAssociation, NewRekeySa};
+    use crate::state::command::{NewAssociation, NewRekeySa, RekeyPrecondition};
     use crate::state::spi::RekeySaSpi;
 
     #[test]
-    fn when_all_numbers_of_associations_are_used_keys_can_still_change() {
+    fn rekey_succeeds_when_association_numbers_are_exhausted() {
         let policy: GroupPolicy = serde_json::from_value(serde_json::json!({
             "name": "voice", "groupId": 7,
             "securityAssociations": [{ "name": "all", "order": 1, "rules": [] }],
@@ -267,23 +284,23 @@ mod tests {
         let association = policy.security_associations[0].clone();
         let mut group = Group::new(policy);
         for number in 1..u16::MAX {
-            assert!(group.associations.begin(number, association.clone()));
+            assert!(group.associations.insert(number, association.clone()));
         }
         let check = |numbers: &[u16]| {
-            let begun = numbers.iter().map(|number| NewAssociation {
+            let added = numbers.iter().map(|number| NewAssociation {
                 number: *number,
                 name: "all".to_owned(),
             });
             group.check_rekey(&Rekey {
                 group_id: 7,
-                expected: Expectation {
+                expected: RekeyPrecondition {
                     generation: group.generation,
                     spis_allocated: 0,
                     next_key_id: None,
                 },
                 reason: RekeyReason::Established,
                 policy: None,
-                new_associations: begun.collect(),
+                new_associations: added.collect(),
                 rekey_sa: Some(NewRekeySa {
                     spi: RekeySaSpi([1; 16]),
                     keying_material: SecretBytes::new(Vec::new()),

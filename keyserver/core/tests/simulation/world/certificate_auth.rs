@@ -8,43 +8,51 @@ use gikev2::crypto::{PeerCertificate, TrustAnchors};
 use gikev2::exchange::proposal::IkeProposal;
 use gikev2::responder::RegistrationRequest;
 use gikev2::wire::Identification;
-use keyserver_core::audit::RefusalCause;
+use keyserver_core::audit::RejectionCause;
 use keyserver_core::identity::MemberIdentity;
 use keyserver_core::registration::authorise;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use super::{GROUP_ID, UNIX_MS, World, server_address};
+use super::{GROUP_ID, START_UNIX_MS, World, server_address};
 
 /// The name from its certificate that a member uses as its IKE identity.
 #[derive(Clone, Copy)]
-pub(crate) enum Name {
+pub(crate) enum CertificateName {
     Host,
     Subject,
 }
 
 /// Issues a certificate with `name` as both its DNS name and its common name.
-fn certificate(name: &str) -> PeerCertificate {
-    let mut authority = CertificateParams::new(Vec::new()).expect("parameters");
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+fn issue_certificate(name: &str) -> PeerCertificate {
+    let mut ca = CertificateParams::new(Vec::new()).expect("parameters");
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().expect("a key pair");
-    let authority = CertifiedIssuer::self_signed(authority, key).expect("a CA certificate");
-    let mut own = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
-    own.distinguished_name.push(DnType::CommonName, name);
+    let ca = CertifiedIssuer::self_signed(ca, key).expect("a CA certificate");
+    let mut leaf = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
+    leaf.distinguished_name.push(DnType::CommonName, name);
     let key = KeyPair::generate().expect("a key pair");
-    let own = own.signed_by(&key, &authority).expect("a certificate");
-    let anchors = TrustAnchors::new([authority.der().to_vec()]).expect("valid trust anchors");
-    let own: &[u8] = own.der();
-    anchors.verify(&[own], UNIX_MS / 1_000).expect("valid")
+    let leaf = leaf.signed_by(&key, &ca).expect("a certificate");
+    let anchors = TrustAnchors::new([ca.der().to_vec()]).expect("valid trust anchors");
+    let leaf: &[u8] = leaf.der();
+    anchors
+        .verify(&[leaf], START_UNIX_MS / 1_000)
+        .expect("valid")
 }
 
 impl World {
     /// Checks whether member `number` may join when it authenticates with a certificate.
-    pub(crate) fn decides(&mut self, number: u8, by: Name) -> Result<(), RefusalCause> {
+    pub(crate) fn authorise_with_certificate(
+        &mut self,
+        number: u8,
+        name_kind: CertificateName,
+    ) -> Result<(), RejectionCause> {
         let host = format!("m-{number}.member.getvpn");
-        let certificate = certificate(&host);
-        let name = match by {
-            Name::Host => Identification::fqdn(&host),
-            Name::Subject => Identification::distinguished_name(certificate.subject_der()),
+        let certificate = issue_certificate(&host);
+        let name = match name_kind {
+            CertificateName::Host => Identification::fqdn(&host),
+            CertificateName::Subject => {
+                Identification::distinguished_name(certificate.subject_der())
+            }
         };
         let identity = MemberIdentity::new(&name, Some(certificate.subject()));
         let request = RegistrationRequest {
@@ -59,10 +67,10 @@ impl World {
             behind_nat: false,
             fragmentation: true,
             private_extensions: true,
-            acknowledges: true,
+            supports_rekey_acks: true,
             used_traffic_keys: Vec::new(),
             acknowledgement_key: Secret::new(vec![7; 32]),
-            initial: true,
+            is_initial: true,
         };
         let group = self.primary().state().group(GROUP_ID).expect("the group");
         authorise(group, &identity, &request)

@@ -16,7 +16,7 @@ impl World {
     pub(crate) fn settle(&mut self) {
         for _ in 0..100_000 {
             if !self.step() {
-                self.check();
+                self.check_invariants();
                 return;
             }
         }
@@ -70,7 +70,7 @@ impl World {
         let mut progress = false;
         for index in 0..self.nodes.len() {
             if self.nodes[index].up {
-                progress |= self.collect_from(index);
+                progress |= self.drain_node_output(index);
             }
         }
         for member in self.members.values_mut() {
@@ -91,7 +91,7 @@ impl World {
             }
         }
         progress |= self.apply_log();
-        progress |= self.tell_replicated();
+        progress |= self.notify_replicated();
         while let Some(datagram) = self.network.pop_front() {
             progress = true;
             self.deliver(&datagram);
@@ -99,7 +99,7 @@ impl World {
         progress
     }
 
-    fn collect_from(&mut self, index: usize) -> bool {
+    fn drain_node_output(&mut self, index: usize) -> bool {
         let mut progress = false;
         while let Some(datagram) = self.nodes[index].server.poll_transmit() {
             if datagram.payload.get(18) == Some(&41) {
@@ -109,9 +109,9 @@ impl World {
             progress = true;
         }
         while let Some(proposal) = self.nodes[index].server.poll_proposal() {
-            let heard = *self.nodes[index].server.role() != Role::NoQuorum;
-            if self.leader.is_some() && self.commits > 0 && heard {
-                self.commits -= 1;
+            let has_quorum = *self.nodes[index].server.role() != Role::NoQuorum;
+            if self.leader.is_some() && self.commit_budget > 0 && has_quorum {
+                self.commit_budget -= 1;
                 self.log.push(proposal.command.encode().expect("a command"));
                 progress = true;
             }
@@ -123,9 +123,9 @@ impl World {
                 algorithm,
                 ..
             } = &event
-                && self.makes_signing_keys
+                && self.generates_signing_keys
             {
-                self.signing_keys_made_at.push(index);
+                self.signing_key_requesters.push(index);
                 let key = match algorithm {
                     SignatureAlgorithm::Ed25519 => ed25519_key(&mut self.entropy),
                     SignatureAlgorithm::RsaPss3072 => rsa_key(0),
@@ -143,9 +143,13 @@ impl World {
 
     pub(super) fn apply_log(&mut self) -> bool {
         let mut progress = false;
-        for node in self.nodes.iter_mut().filter(|node| node.up && node.follows) {
-            while let Some(octets) = self.log.get(node.applied) {
-                let command = Command::decode(octets).expect("a command");
+        for node in self
+            .nodes
+            .iter_mut()
+            .filter(|node| node.up && node.receives_log)
+        {
+            while let Some(bytes) = self.log.get(node.applied) {
+                let command = Command::decode(bytes).expect("a command");
                 let index = u64::try_from(node.applied).expect("the log index fits in u64") + 1;
                 let outcome =
                     node.server
@@ -165,13 +169,17 @@ impl World {
     }
 
     /// Notifies the primary once all running key servers have the log index that it is waiting for.
-    fn tell_replicated(&mut self) -> bool {
-        let held = self.nodes.iter().filter(|node| node.up);
-        let held = held.map(|node| node.applied).min().unwrap_or(0);
-        let held = u64::try_from(held).expect("the log index fits in u64");
+    fn notify_replicated(&mut self) -> bool {
+        let min_applied = self.nodes.iter().filter(|node| node.up);
+        let min_applied = min_applied.map(|node| node.applied).min().unwrap_or(0);
+        let min_applied = u64::try_from(min_applied).expect("the log index fits in u64");
         let mut progress = false;
         for node in self.nodes.iter_mut().filter(|node| node.up) {
-            if let Some(index) = node.server.awaits_replication().filter(|it| *it <= held) {
+            if let Some(index) = node
+                .server
+                .pending_replication_index()
+                .filter(|it| *it <= min_applied)
+            {
                 node.server
                     .handle_replicated(self.now, index, &mut self.entropy);
                 progress = true;
@@ -181,32 +189,32 @@ impl World {
     }
 
     fn deliver(&mut self, datagram: &Transmit) {
-        if (self.loses)(datagram) {
+        if (self.should_drop)(datagram) {
             return;
         }
         let unix_ms = self.unix_ms();
         if let Some(member) = self.members.get_mut(&datagram.remote.ip()) {
             if member.online {
-                let answers = member.handle_datagram(self.now, datagram, &mut self.entropy);
-                self.network.extend(answers);
+                let responses = member.handle_datagram(self.now, datagram, &mut self.entropy);
+                self.network.extend(responses);
             }
             return;
         }
         if let Some(router) = self.routers.get_mut(&datagram.remote.ip()) {
-            let answer = router.handle_datagram(self.now, datagram, &mut self.entropy);
-            self.network.extend(answer);
+            let response = router.handle_datagram(self.now, datagram, &mut self.entropy);
+            self.network.extend(response);
             return;
         }
         if datagram.remote.ip().is_multicast() {
             for router in self.routers.values_mut() {
-                let answer = router.handle_datagram(self.now, datagram, &mut self.entropy);
-                self.network.extend(answer);
+                let response = router.handle_datagram(self.now, datagram, &mut self.entropy);
+                self.network.extend(response);
             }
             let listens =
                 |member: &&mut Member| member.online && member.rekey_group == Some(datagram.remote);
             for member in self.members.values_mut().filter(listens) {
-                let answers = member.handle_datagram(self.now, datagram, &mut self.entropy);
-                self.network.extend(answers);
+                let responses = member.handle_datagram(self.now, datagram, &mut self.entropy);
+                self.network.extend(responses);
             }
             return;
         }
@@ -227,7 +235,7 @@ impl World {
 
     /// Asserts that no registration has failed and that all active members can decrypt each other's
     /// traffic. Only runs if `expects_traffic` is set.
-    fn check(&self) {
+    fn check_invariants(&self) {
         if !self.expects_traffic {
             return;
         }
@@ -237,19 +245,19 @@ impl World {
                 .all(|member| member.failures.is_empty()),
             "every attempt to register succeeds"
         );
-        let talking: Vec<&Member> = self
+        let active_members: Vec<&Member> = self
             .members
             .values()
-            .filter(|member| member.online && (!member.excluded || member.goes_on))
+            .filter(|member| member.online && (!member.excluded || member.keeps_traffic_keys))
             .collect();
-        for sender in &talking {
+        for sender in &active_members {
             for association in sender.associations() {
-                let spi = sender.outbound(self.now, association);
+                let spi = sender.outbound_spi(self.now, association);
                 let at = self.now - self.start;
                 let spi = spi.unwrap_or_else(|| panic!("{at:?}: {} cannot send", sender.name));
-                for receiver in &talking {
+                for receiver in &active_members {
                     assert!(
-                        receiver.opens(self.now, spi),
+                        receiver.can_decrypt(self.now, spi),
                         "{at:?}: {} cannot decrypt traffic from {}",
                         receiver.name,
                         sender.name

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
-use gikev2::initiator::{self, Initiator, Purpose, Refusal, Registration, RegistrationParameters};
+use gikev2::initiator::{
+    self, IkeSaPurpose, Initiator, Registration, RegistrationParameters, RegistrationRejection,
+};
 use gikev2::rekey::RekeyError;
-use gikev2::rekey::receiver::{Accepted, Received, Receiver};
+use gikev2::rekey::receiver::{AcceptedRekey, Receiver, RekeyOutcome};
 use gikev2::wire::{
     AccessAction, AccessList, GroupSecurityAssociation, IdType, Identification, Proposal, SaPolicy,
     Spi,
@@ -17,15 +19,15 @@ use gikev2::wire::{
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
 
-use super::{GROUP_ID, UNIX_MS, shared_key};
+use super::{GROUP_ID, START_UNIX_MS, shared_key};
 
 /// A traffic key installed on a simulated member.
-pub(crate) struct HeldKey {
+pub(crate) struct InstalledKey {
     pub(crate) association: u16,
     pub(crate) material: Vec<u8>,
     pub(crate) window_ms: Option<u32>,
-    pub(crate) activates: Instant,
-    pub(crate) ends: Instant,
+    pub(crate) activates_at: Instant,
+    pub(crate) expires_at: Instant,
 }
 
 pub(crate) struct Member {
@@ -53,7 +55,7 @@ pub(crate) struct Member {
     pub(crate) online: bool,
     pub(crate) initiator: Option<Initiator>,
     pub(crate) receiver: Option<Receiver>,
-    pub(crate) keys: BTreeMap<Spi, HeldKey>,
+    pub(crate) keys: BTreeMap<Spi, InstalledKey>,
     pub(crate) access_list: AccessList,
     pub(crate) deactivation_delay: Duration,
     pub(crate) sender_ids: Vec<u32>,
@@ -69,24 +71,24 @@ pub(crate) struct Member {
     /// Whether the key server closed the IKE SA of the last registration.
     pub(crate) ike_sa_closed: bool,
     pub(crate) registrations: u32,
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) rejection: Option<RegistrationRejection>,
     pub(crate) excluded: bool,
     /// Whether the member was excluded by a new epoch, and so keeps its traffic keys until it
     /// re-registers.
-    pub(crate) goes_on: bool,
+    pub(crate) keeps_traffic_keys: bool,
     pub(crate) rekeys: Vec<u32>,
     /// The errors for all rekeys that the member rejected.
-    pub(crate) refused_rekeys: Vec<RekeyError>,
+    pub(crate) rekey_errors: Vec<RekeyError>,
     pub(crate) failures: Vec<initiator::InitiatorError>,
 }
 
 impl Member {
     pub(crate) fn new(number: u8) -> Self {
-        Self::numbered(u16::from(number))
+        Self::with_number(u16::from(number))
     }
 
     /// Creates a member from a 16-bit number, for tests with more than 255 members.
-    pub(crate) fn numbered(number: u16) -> Self {
+    pub(crate) fn with_number(number: u16) -> Self {
         let [high, low] = number.to_be_bytes();
         let name = format!("m-{number}.member.getvpn");
         Self {
@@ -117,11 +119,11 @@ impl Member {
             pseudotime: None,
             ike_sa_closed: false,
             registrations: 0,
-            refusal: None,
+            rejection: None,
             excluded: false,
-            goes_on: false,
+            keeps_traffic_keys: false,
             rekeys: Vec::new(),
-            refused_rekeys: Vec::new(),
+            rekey_errors: Vec::new(),
             failures: Vec::new(),
         }
     }
@@ -132,7 +134,7 @@ impl Member {
             group: (self.group_name.clone()).unwrap_or_else(|| Identification::group(self.group)),
             capabilities: self.capabilities.clone(),
             sender_ids: self.sender.then_some(1),
-            acknowledges: self.acknowledges,
+            supports_rekey_acks: self.acknowledges,
             used_traffic_keys: self.used_traffic_keys.clone(),
         }
     }
@@ -148,12 +150,12 @@ impl Member {
             self.identity.clone(),
             Credentials::PreSharedKey(shared_key()),
             vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
-            Purpose::Registration(self.parameters()),
+            IkeSaPurpose::Registration(self.parameters()),
         );
         config.fragmentation = self.fragmentation;
         config.private_extensions = self.private_extensions;
         config.proposals = self.proposals.clone();
-        self.refusal = None;
+        self.rejection = None;
         self.ike_sa_closed = false;
         self.initiator = Some(Initiator::new(config, self.address, remote, now, entropy));
     }
@@ -164,43 +166,43 @@ impl Member {
         datagram: &Transmit,
         entropy: &mut SeededEntropy,
     ) -> Vec<Transmit> {
-        let octets = &datagram.payload;
+        let bytes = &datagram.payload;
         if let Some(receiver) = self
             .receiver
             .as_mut()
-            .filter(|receiver| receiver.owns(octets))
+            .filter(|receiver| receiver.matches_message(bytes))
         {
-            let acknowledgement = match receiver.handle(now, octets) {
-                Ok(Received::Accepted(mut accepted)) => {
+            let acknowledgement = match receiver.handle(now, bytes) {
+                Ok(RekeyOutcome::Accepted(mut accepted)) => {
                     let acknowledgement = accepted.acknowledgement.take();
-                    self.accept(now, &accepted);
+                    self.apply_rekey(now, &accepted);
                     acknowledgement
                 }
-                Ok(Received::Duplicate { acknowledgement }) => acknowledgement,
-                Ok(Received::Incomplete) => None,
+                Ok(RekeyOutcome::Duplicate { acknowledgement }) => acknowledgement,
+                Ok(RekeyOutcome::Incomplete) => None,
                 Err(RekeyError::Excluded(_)) => {
                     self.excluded = true;
                     None
                 }
                 Err(error) => {
-                    self.refused_rekeys.push(error);
+                    self.rekey_errors.push(error);
                     None
                 }
             };
-            let answer = |payload| Transmit {
+            let response = |payload| Transmit {
                 local: self.address,
                 remote: datagram.local,
                 payload,
             };
-            return acknowledgement.map(answer).into_iter().collect();
+            return acknowledgement.map(response).into_iter().collect();
         }
         if let Some(initiator) = &mut self.initiator {
             initiator.handle_datagram(
                 now,
-                UNIX_MS / 1_000,
+                START_UNIX_MS / 1_000,
                 datagram.remote,
                 datagram.local,
-                octets,
+                bytes,
                 entropy,
             );
         }
@@ -215,7 +217,7 @@ impl Member {
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
-        self.keys.retain(|_, key| key.ends > now);
+        self.keys.retain(|_, key| key.expires_at > now);
         self.handle_events(now);
     }
 
@@ -223,7 +225,7 @@ impl Member {
         let boundaries = self
             .keys
             .values()
-            .flat_map(|key| [key.activates, key.ends])
+            .flat_map(|key| [key.activates_at, key.expires_at])
             .filter(|at| *at > now);
         let initiator = self
             .initiator
@@ -242,9 +244,10 @@ impl Member {
         while let Some(event) = self.initiator.as_mut().and_then(Initiator::poll_event) {
             match event {
                 initiator::Event::Registered(registration) => self.install(now, *registration),
-                initiator::Event::Refused(refusal) => self.refusal = Some(refusal),
-                initiator::Event::Unusable(rule) => {
-                    self.failures.push(initiator::InitiatorError::Keys(rule));
+                initiator::Event::Rejected(rejection) => self.rejection = Some(rejection),
+                initiator::Event::RegistrationUnusable(rule) => {
+                    self.failures
+                        .push(initiator::InitiatorError::InvalidPolicyOrKeys(rule));
                 }
                 initiator::Event::Failed(error) => self.failures.push(error),
                 initiator::Event::Deleted => self.ike_sa_closed = true,
@@ -260,8 +263,8 @@ impl Member {
         self.registrations += 1;
         self.proposal = Some(registration.proposal);
         self.excluded = false;
-        self.goes_on = false;
-        let before = std::mem::take(&mut self.keys);
+        self.keeps_traffic_keys = false;
+        let old_keys = std::mem::take(&mut self.keys);
         self.sender_ids = registration.sender_ids.clone();
         self.registration_id = registration.registration_id;
         let gsa = registration.gsa.clone();
@@ -272,36 +275,40 @@ impl Member {
         let data = std::mem::take(&mut registration.data);
         self.receiver =
             Receiver::from_registration(now, &mut registration).expect("a usable Rekey SA");
-        self.take_policy(now, &gsa, &data);
+        self.apply_policy(now, &gsa, &data);
         // Keep the old keys until the first new key is active, plus the deactivation delay.
-        let first = self.keys.values().map(|key| key.activates).min();
-        for (spi, mut key) in before {
-            if let Some(first) = first.filter(|first| *first > now) {
-                key.ends = key.ends.min(first + self.deactivation_delay);
+        let first_activation = self.keys.values().map(|key| key.activates_at).min();
+        for (spi, mut key) in old_keys {
+            if let Some(first_activation) =
+                first_activation.filter(|first_activation| *first_activation > now)
+            {
+                key.expires_at = key
+                    .expires_at
+                    .min(first_activation + self.deactivation_delay);
                 self.keys.entry(spi).or_insert(key);
             }
         }
     }
 
-    fn accept(&mut self, now: Instant, accepted: &Accepted) {
+    fn apply_rekey(&mut self, now: Instant, accepted: &AcceptedRekey) {
         self.rekeys.push(accepted.message_id);
         if let Some(gsa) = &accepted.gsa {
-            self.take_policy(now, gsa, &accepted.data);
+            self.apply_policy(now, gsa, &accepted.data);
         }
         let end = now + self.deactivation_delay;
         for (spi, key) in &mut self.keys {
             if accepted.deletes.all_data || accepted.deletes.data.contains(spi) {
-                key.ends = key.ends.min(end);
+                key.expires_at = key.expires_at.min(end);
             }
         }
         if accepted.deletes.excluded {
             self.excluded = true;
-            self.goes_on = !accepted.deletes.all_data;
+            self.keeps_traffic_keys = !accepted.deletes.all_data;
             self.receiver = None;
         }
     }
 
-    fn take_policy(
+    fn apply_policy(
         &mut self,
         now: Instant,
         gsa: &GroupSecurityAssociation,
@@ -322,23 +329,23 @@ impl Member {
                 .iter()
                 .find(|(spi, _)| *spi == policy.spi)
                 .expect("a key for each policy");
-            let told = [
+            let has_attributes = [
                 policy.activation_delay_ms.is_some(),
                 policy.association.is_some(),
             ];
-            assert_eq!(told, [self.private_extensions; 2]);
+            assert_eq!(has_attributes, [self.private_extensions; 2]);
             let delay = u64::from(policy.activation_delay_ms.unwrap_or_default());
             let lifetime = u64::from(policy.lifetime_seconds.expect("a lifetime"));
-            let key = HeldKey {
+            let key = InstalledKey {
                 association: policy.association.unwrap_or_default(),
                 material: material.1.as_bytes().to_vec(),
                 window_ms: policy.pseudotime_window_ms,
-                activates: now + Duration::from_millis(delay),
-                ends: now + Duration::from_secs(lifetime),
+                activates_at: now + Duration::from_millis(delay),
+                expires_at: now + Duration::from_secs(lifetime),
             };
-            if let Some(held) = self.keys.insert(policy.spi, key) {
+            if let Some(previous) = self.keys.insert(policy.spi, key) {
                 assert_eq!(
-                    held.material,
+                    previous.material,
                     material.1.as_bytes(),
                     "an SPI never changes its key"
                 );
@@ -373,19 +380,19 @@ impl Member {
     }
 
     /// Returns the SPI that this member sends with, which belongs to the newest active key.
-    pub(crate) fn outbound(&self, now: Instant, association: u16) -> Option<Spi> {
+    pub(crate) fn outbound_spi(&self, now: Instant, association: u16) -> Option<Spi> {
         self.keys
             .iter()
             .filter(|(_, key)| {
-                key.association == association && key.activates <= now && key.ends > now
+                key.association == association && key.activates_at <= now && key.expires_at > now
             })
-            .max_by_key(|(_, key)| key.activates)
+            .max_by_key(|(_, key)| key.activates_at)
             .map(|(spi, _)| *spi)
     }
 
     /// Returns whether this member can decrypt packets with `spi`.
-    pub(crate) fn opens(&self, now: Instant, spi: Spi) -> bool {
-        self.keys.get(&spi).is_some_and(|key| key.ends > now)
+    pub(crate) fn can_decrypt(&self, now: Instant, spi: Spi) -> bool {
+        self.keys.get(&spi).is_some_and(|key| key.expires_at > now)
     }
 
     pub(crate) fn ip(&self) -> IpAddr {

@@ -17,36 +17,36 @@ use gikev2::exchange::authentication::PreSharedKeys;
 use gikev2::responder::Limits;
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
-use keyserver_core::audit::{AuditEvent, RefusalCause};
+use keyserver_core::audit::{AuditEvent, RejectionCause};
 use keyserver_core::outcome::Outcome;
-use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, Config, KeyServer, Role};
+use keyserver_core::server::{AdminError, AdminRequest, AdminResponse, Config, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::{Action, Command};
 use test_support::SeededEntropy;
 
-pub(crate) use certificate_auth::Name;
+pub(crate) use certificate_auth::CertificateName;
 pub(crate) use entropy::{ed25519_key, rsa_key};
 pub(crate) use group_policy::{GROUP, GROUP_ID, multicast, policy};
 pub(crate) use member::Member;
 pub(crate) use router::Router;
 
 /// The simulation's start time: 2026-07-01 00:00 UTC.
-pub(crate) const UNIX_MS: u64 = 1_782_864_000_000;
+pub(crate) const START_UNIX_MS: u64 = 1_782_864_000_000;
 
 /// A single pre-shared key for all members, so that only the group policy decides which members may
 /// join.
-struct AnyMember(Secret);
+struct SharedMemberPsk(Secret);
 
-impl PreSharedKeys for AnyMember {
+impl PreSharedKeys for SharedMemberPsk {
     fn key(&self, _: &Identification) -> Option<&Secret> {
         Some(&self.0)
     }
 }
 
 /// A single pre-shared key for all GDOI routers.
-struct AnyRouter(Secret);
+struct SharedRouterPsk(Secret);
 
-impl gdoi::responder::PreSharedKeys for AnyRouter {
+impl gdoi::responder::PreSharedKeys for SharedRouterPsk {
     fn key(&self, _: IpAddr) -> Option<&Secret> {
         Some(&self.0)
     }
@@ -61,7 +61,7 @@ pub(crate) struct Node {
     pub(crate) up: bool,
     applied: usize,
     /// Whether the key server receives log entries.
-    pub(crate) follows: bool,
+    pub(crate) receives_log: bool,
 }
 
 pub(crate) struct World {
@@ -77,17 +77,17 @@ pub(crate) struct World {
     pub(crate) routers: BTreeMap<IpAddr, Router>,
     network: VecDeque<Transmit>,
     /// A packet loss hook that returns `true` for datagrams to drop.
-    pub(crate) loses: Box<dyn FnMut(&Transmit) -> bool>,
+    pub(crate) should_drop: Box<dyn FnMut(&Transmit) -> bool>,
     /// Number of further proposals to commit. Proposals are dropped once this reaches zero.
-    pub(crate) commits: usize,
+    pub(crate) commit_budget: usize,
     /// Whether to assert continuously that every member can decrypt the traffic of every other
     /// member.
     pub(crate) expects_traffic: bool,
     pub(crate) audit: Vec<AuditEvent>,
     /// Whether the simulation generates a signing key when a key server requests it.
-    pub(crate) makes_signing_keys: bool,
+    pub(crate) generates_signing_keys: bool,
     /// Indices of the key servers that were given a generated signing key.
-    pub(crate) signing_keys_made_at: Vec<usize>,
+    pub(crate) signing_key_requesters: Vec<usize>,
     pub(crate) rekey_senders: BTreeSet<IpAddr>,
     /// IKE responder limits for key servers that are started from now on.
     pub(crate) limits: Limits,
@@ -120,49 +120,49 @@ impl World {
             members: BTreeMap::new(),
             routers: BTreeMap::new(),
             network: VecDeque::new(),
-            loses: Box::new(|_| false),
-            commits: usize::MAX,
+            should_drop: Box::new(|_| false),
+            commit_budget: usize::MAX,
             expects_traffic: false,
             audit: Vec::new(),
-            makes_signing_keys: true,
-            signing_keys_made_at: Vec::new(),
+            generates_signing_keys: true,
+            signing_key_requesters: Vec::new(),
             rekey_senders: BTreeSet::new(),
             limits: Limits::default(),
         };
         for node in 0..nodes {
-            let server = world.key_server(node, State::new());
+            let server = world.build_key_server(node, State::new());
             world.nodes.push(Node {
                 server,
                 up: true,
                 applied: 0,
-                follows: true,
+                receives_log: true,
             });
         }
         world.elect(Some(0));
         world
     }
 
-    fn key_server(&mut self, node: usize, state: State) -> KeyServer {
+    fn build_key_server(&mut self, node: usize, state: State) -> KeyServer {
         let identity = Identification::fqdn(&format!("ks-{node}.keyserver.getvpn"));
         let mut responder = gikev2::responder::Config::new(identity);
         responder.limits = self.limits;
-        responder.pre_shared_keys = Some(Box::new(AnyMember(shared_key())));
+        responder.pre_shared_keys = Some(Box::new(SharedMemberPsk(shared_key())));
         let config = Config {
             name: format!("ks-{node}"),
             addresses: vec![server_address(node).ip()],
             port: 848,
             fragment_size: 1_200,
-            ends_with_certificate: true,
+            enforce_certificate_expiry: true,
             responder,
         };
         let unix_ms = self.unix_ms();
         let mut server = KeyServer::new(config, state, self.now, unix_ms, &mut self.entropy);
-        server.serve_gdoi(Box::new(AnyRouter(shared_key())));
+        server.serve_gdoi(Box::new(SharedRouterPsk(shared_key())));
         server
     }
 
     pub(crate) fn unix_ms(&self) -> u64 {
-        UNIX_MS
+        START_UNIX_MS
             + u64::try_from((self.now - self.start).as_millis())
                 .expect("the elapsed milliseconds fit in u64")
     }
@@ -171,12 +171,12 @@ impl World {
     /// index.
     pub(crate) fn add_key_server(&mut self) -> usize {
         let number = self.nodes.len();
-        let server = self.key_server(number, State::new());
+        let server = self.build_key_server(number, State::new());
         self.nodes.push(Node {
             server,
             up: true,
             applied: 0,
-            follows: false,
+            receives_log: false,
         });
         let leader = self.leader;
         self.elect(leader);
@@ -203,18 +203,20 @@ impl World {
     }
 
     /// Partitions `nodes` from the cluster, so that they receive no log entries and have no quorum.
-    pub(crate) fn cut_off(&mut self, nodes: &[usize]) {
+    pub(crate) fn partition(&mut self, nodes: &[usize]) {
         for index in nodes {
             let node = &mut self.nodes[*index];
-            node.follows = false;
+            node.receives_log = false;
             let server = &mut node.server;
             server.handle_role(self.now, Role::NoQuorum, 1, &mut self.entropy);
         }
     }
 
     /// Reconnects all partitioned key servers.
-    pub(crate) fn reunite(&mut self) {
-        self.nodes.iter_mut().for_each(|node| node.follows = true);
+    pub(crate) fn heal_partition(&mut self) {
+        self.nodes
+            .iter_mut()
+            .for_each(|node| node.receives_log = true);
         let leader = self.leader;
         self.elect(leader);
     }
@@ -229,7 +231,7 @@ impl World {
         let snapshot = self.nodes[node].server.snapshot().expect("a snapshot");
         let state = State::decode(&snapshot).expect("a snapshot can be read");
         assert_eq!(&state, self.nodes[node].server.state());
-        let server = self.key_server(node, state);
+        let server = self.build_key_server(node, state);
         self.nodes[node].server = server;
         self.nodes[node].up = true;
         let leader = self.leader;
@@ -247,24 +249,24 @@ impl World {
     }
 
     /// Returns the group name and the cause of the last rejected registration.
-    pub(crate) fn last_refusal(&self) -> Option<(&str, RefusalCause)> {
+    pub(crate) fn last_rejection(&self) -> Option<(&str, RejectionCause)> {
         self.audit.iter().rev().find_map(|event| match event {
-            AuditEvent::Refused { group, cause, .. } => Some((group.as_str(), *cause)),
+            AuditEvent::RegistrationDenied { group, cause, .. } => Some((group.as_str(), *cause)),
             _ => None,
         })
     }
 
     /// Sends an admin request to the primary and waits for the response.
-    pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminAnswer, AdminError> {
+    pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminError> {
         let (leader, now) = (self.leader.expect("a primary"), self.now);
         let ticket = self.nodes[leader]
             .server
             .handle_admin(now, request, &mut self.entropy)?;
         for _ in 0..100 {
             self.settle();
-            while let Some((answered, answer)) = self.nodes[leader].server.poll_admin() {
-                if answered == ticket {
-                    return answer;
+            while let Some((response_ticket, response)) = self.nodes[leader].server.poll_admin() {
+                if response_ticket == ticket {
+                    return response;
                 }
             }
             self.advance(Duration::from_millis(50));
@@ -272,7 +274,7 @@ impl World {
         panic!("timed out waiting for the admin response");
     }
 
-    pub(crate) fn put_policy(&mut self, policy: &GroupPolicy) -> Result<AdminAnswer, AdminError> {
+    pub(crate) fn put_policy(&mut self, policy: &GroupPolicy) -> Result<AdminResponse, AdminError> {
         let policy = ValidatedPolicy::try_from(policy.clone()).expect("a valid policy");
         self.admin(AdminRequest::PutGroup(Box::new(policy)))
     }
@@ -280,7 +282,7 @@ impl World {
     /// Adds members `1..=count` and registers them, spread over the key servers.
     pub(crate) fn join(&mut self, count: u8) {
         for number in 1..=count {
-            self.add(Member::new(number), usize::from(number) % self.nodes.len());
+            self.add_member(Member::new(number), usize::from(number) % self.nodes.len());
         }
         self.settle();
         assert!(
@@ -291,7 +293,7 @@ impl World {
         );
     }
 
-    pub(crate) fn add(&mut self, mut member: Member, node: usize) {
+    pub(crate) fn add_member(&mut self, mut member: Member, node: usize) {
         member.register(self.now, server_address(node), &mut self.entropy);
         self.members.insert(member.ip(), member);
     }
@@ -318,7 +320,7 @@ impl World {
             .expect("a member")
     }
 
-    pub(crate) fn register_again(&mut self, number: u8, node: usize) {
+    pub(crate) fn reregister(&mut self, number: u8, node: usize) {
         let address = IpAddr::from([10, 1, number, 2]);
         let member = self.members.get_mut(&address).expect("a member");
         member.register(self.now, server_address(node), &mut self.entropy);
@@ -332,15 +334,15 @@ impl World {
     }
 
     /// Submits an admin request to a key server without waiting for the response.
-    pub(crate) fn ask(&mut self, node: usize, request: AdminRequest) {
+    pub(crate) fn submit_admin(&mut self, node: usize, request: AdminRequest) {
         // Ignore errors, because a rejected request shows up in the test's later assertions.
-        let _taken = self.nodes[node]
+        let _result = self.nodes[node]
             .server
             .handle_admin(self.now, request, &mut self.entropy);
     }
 
     /// Makes one key server act as primary without changing the roles of the other key servers.
-    pub(crate) fn tell_primary(&mut self, node: usize) {
+    pub(crate) fn force_primary(&mut self, node: usize) {
         self.nodes[node]
             .server
             .handle_role(self.now, Role::Primary, 2, &mut self.entropy);
@@ -351,11 +353,11 @@ impl World {
     pub(crate) fn rekeys(&self) -> Vec<keyserver_core::state::command::Rekey> {
         let mut seen = BTreeMap::new();
         let mut rekeys = Vec::new();
-        for (octets, outcome) in self.log.iter().zip(&self.outcomes) {
-            let command = Command::decode(octets).expect("a command");
-            if let Some(first) = seen.insert(command.key, octets) {
+        for (bytes, outcome) in self.log.iter().zip(&self.outcomes) {
+            let command = Command::decode(bytes).expect("a command");
+            if let Some(first) = seen.insert(command.key, bytes) {
                 assert!(
-                    first == octets,
+                    first == bytes,
                     "commands with the same idempotency key must be identical"
                 );
             } else if let (Outcome::Rekeyed { .. }, Action::Rekey(rekey)) =

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use gdoi::initiator::{self, Initiator, InitiatorError};
 use gdoi::push::PushError;
-use gdoi::push::receiver::{Accepted, Received, Receiver};
-use gdoi::wire::{GroupPolicy, KeyDownload, NotifyType, is_message};
+use gdoi::push::receiver::{AcceptedPush, PushOutcome, Receiver};
+use gdoi::wire::{GroupPolicy, KeyDownload, NotifyType, is_gdoi_message};
 use gikev2::Transmit;
 use gikev2::wire::{Identification, Spi};
 use test_support::SeededEntropy;
@@ -31,18 +31,18 @@ pub(crate) struct Router {
     deactivation_delay: Duration,
     pub(crate) sender_ids: Vec<u32>,
     pub(crate) registrations: u32,
-    pub(crate) refusal: Option<NotifyType>,
+    pub(crate) rejection: Option<NotifyType>,
     /// The error with which the last registration failed, if any.
     pub(crate) failure: Option<InitiatorError>,
     /// Sequence numbers of the accepted rekeys.
     pub(crate) rekeys: Vec<u32>,
-    pub(crate) refused_rekeys: Vec<PushError>,
+    pub(crate) rekey_errors: Vec<PushError>,
     /// Number of G-IKEv2 messages that the router received by unicast.
-    pub(crate) foreign: usize,
+    pub(crate) gikev2_messages: usize,
     /// Whether the router's KEK was deleted, so that the router must re-register.
-    pub(crate) without_kek: bool,
+    pub(crate) kek_deleted: bool,
     /// Whether the router re-registers automatically after its KEK is deleted.
-    pub(crate) comes_back: bool,
+    pub(crate) auto_reregister: bool,
 }
 
 impl Router {
@@ -59,13 +59,13 @@ impl Router {
             deactivation_delay: Duration::ZERO,
             sender_ids: Vec::new(),
             registrations: 0,
-            refusal: None,
+            rejection: None,
             failure: None,
             rekeys: Vec::new(),
-            refused_rekeys: Vec::new(),
-            foreign: 0,
-            without_kek: false,
-            comes_back: true,
+            rekey_errors: Vec::new(),
+            gikev2_messages: 0,
+            kek_deleted: false,
+            auto_reregister: true,
         }
     }
 
@@ -81,8 +81,8 @@ impl Router {
     ) {
         let mut config = initiator::Config::new(shared_key(), self.group.clone());
         config.certificate = self.certificate.clone();
-        config.unix_time = super::UNIX_MS / 1_000;
-        (self.refusal, self.failure) = (None, None);
+        config.unix_time = super::START_UNIX_MS / 1_000;
+        (self.rejection, self.failure) = (None, None);
         self.initiator = Some(Initiator::new(config, self.address, remote, now, entropy));
     }
 
@@ -92,31 +92,35 @@ impl Router {
         datagram: &Transmit,
         entropy: &mut SeededEntropy,
     ) -> Option<Transmit> {
-        let octets = &datagram.payload;
-        if !is_message(octets) {
-            self.foreign += usize::from(!datagram.remote.ip().is_multicast());
+        let bytes = &datagram.payload;
+        if !is_gdoi_message(bytes) {
+            self.gikev2_messages += usize::from(!datagram.remote.ip().is_multicast());
             let kek = self.kek.map(|spi| spi.0);
             assert_ne!(
-                octets.first_chunk(),
+                bytes.first_chunk(),
                 kek.as_ref(),
                 "a G-IKEv2 message must not use the GDOI KEK's SPI"
             );
             return None;
         }
-        if let Some(receiver) = self.receiver.as_mut().filter(|it| it.owns(octets)) {
-            let acknowledgement = match receiver.handle(now, octets) {
-                Ok(Received::Accepted(mut accepted)) => {
+        if let Some(receiver) = self
+            .receiver
+            .as_mut()
+            .filter(|it| it.matches_message(bytes))
+        {
+            let acknowledgement = match receiver.handle(now, bytes) {
+                Ok(PushOutcome::Accepted(mut accepted)) => {
                     let acknowledgement = accepted.acknowledgement.take();
-                    self.accept(now, &accepted);
+                    self.apply_rekey(now, &accepted);
                     acknowledgement
                 }
-                Ok(Received::Duplicate { acknowledgement }) => acknowledgement,
+                Ok(PushOutcome::Duplicate { acknowledgement }) => acknowledgement,
                 Err(error) => {
-                    self.refused_rekeys.push(error);
+                    self.rekey_errors.push(error);
                     None
                 }
             };
-            if std::mem::take(&mut self.without_kek) && self.comes_back {
+            if std::mem::take(&mut self.kek_deleted) && self.auto_reregister {
                 self.register(now, datagram.local, entropy);
             }
             return acknowledgement.map(|payload| Transmit {
@@ -126,7 +130,7 @@ impl Router {
             });
         }
         if let Some(initiator) = &mut self.initiator {
-            initiator.handle_datagram(now, datagram.remote, datagram.local, octets, entropy);
+            initiator.handle_datagram(now, datagram.remote, datagram.local, bytes, entropy);
         }
         self.handle_events(now, entropy);
         None
@@ -139,16 +143,16 @@ impl Router {
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
-        self.keys.retain(|_, (_, ends)| *ends > now);
+        self.keys.retain(|_, (_, expiry)| *expiry > now);
         self.handle_events(now, entropy);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let initiator = self.initiator.as_ref().and_then(Initiator::poll_timeout);
         let receiver = self.receiver.as_ref().and_then(Receiver::poll_timeout);
-        let ends = self.keys.values().map(|(_, ends)| *ends);
+        let expiry = self.keys.values().map(|(_, expiry)| *expiry);
         let due = initiator.into_iter().chain(receiver).map(|(due, _)| due);
-        due.chain(ends).min()
+        due.chain(expiry).min()
     }
 
     fn handle_events(&mut self, now: Instant, entropy: &mut SeededEntropy) {
@@ -164,30 +168,30 @@ impl Router {
                     self.keys.clear();
                     let sender_ids = registration.keys.sender_ids.as_ref();
                     self.sender_ids = sender_ids.map_or_else(Vec::new, |it| it.values.clone());
-                    self.take(now, &registration.policy, &registration.keys);
+                    self.install_keys(now, &registration.policy, &registration.keys);
                 }
-                initiator::Event::Refused(refusal) => self.refusal = Some(refusal),
+                initiator::Event::Rejected(rejection) => self.rejection = Some(rejection),
                 initiator::Event::Deleted => {}
                 initiator::Event::Failed(error) => self.failure = Some(error),
             }
         }
     }
 
-    fn accept(&mut self, now: Instant, accepted: &Accepted) {
+    fn apply_rekey(&mut self, now: Instant, accepted: &AcceptedPush) {
         self.rekeys.push(accepted.sequence);
         if let Some(policy) = &accepted.policy {
-            self.take(now, policy, &accepted.keys);
+            self.install_keys(now, policy, &accepted.keys);
         }
         let end = now + self.deactivation_delay;
-        for (spi, (_, ends)) in &mut self.keys {
+        for (spi, (_, expiry)) in &mut self.keys {
             if accepted.deletes.all_teks || accepted.deletes.teks.contains(spi) {
-                *ends = end.min(*ends);
+                *expiry = end.min(*expiry);
             }
         }
-        self.without_kek = accepted.deletes.no_kek;
+        self.kek_deleted = accepted.deletes.no_kek;
     }
 
-    fn take(&mut self, now: Instant, policy: &GroupPolicy, keys: &KeyDownload) {
+    fn install_keys(&mut self, now: Instant, policy: &GroupPolicy, keys: &KeyDownload) {
         let seconds = (policy.group_wide).and_then(|it| it.deactivation_delay_seconds);
         if let Some(seconds) = seconds {
             self.deactivation_delay = Duration::from_secs(seconds.into());
@@ -197,11 +201,11 @@ impl Router {
             let tek = policy.teks.iter().find(|tek| tek.spi == key.spi);
             let tek = tek.expect("a policy for each key");
             self.transform = Some(tek.transform);
-            let ends = now + Duration::from_secs(tek.lifetime_seconds.into());
-            let key = (key.encryption.as_bytes().to_vec(), ends);
-            let before = self.keys.insert(tek.spi, key);
+            let expiry = now + Duration::from_secs(tek.lifetime_seconds.into());
+            let key = (key.encryption.as_bytes().to_vec(), expiry);
+            let previous = self.keys.insert(tek.spi, key);
             assert!(
-                before.is_none(),
+                previous.is_none(),
                 "a router must not receive the same TEK twice"
             );
         }

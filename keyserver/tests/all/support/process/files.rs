@@ -5,24 +5,24 @@ use std::net::{Ipv4Addr, SocketAddr};
 use rustls_pki_types::pem::PemObject;
 
 use super::Processes;
-use crate::support::cluster::{Authority, PATIENT};
+use crate::support::cluster::{RELAXED_TIMING, TestCa};
 use crate::support::ports::Ports;
 
 impl Processes {
     /// Writes the files for `count` key servers without starting them.
     pub(crate) fn prepare(count: usize) -> Self {
-        Self::prepare_as(count, false)
+        Self::prepare_files(count, false)
     }
 
     /// Writes StatefulSet-style files for `count` key servers. Per-replica settings come from the
     /// environment, and peers are addressed by host name.
     pub(crate) fn prepare_shared(count: usize) -> Self {
-        Self::prepare_as(count, true)
+        Self::prepare_files(count, true)
     }
 
     /// Writes the files for one key server that listens on the standard ports 848 and 4500 of
     /// `address`.
-    pub(crate) fn prepare_at_registered_ports(address: Ipv4Addr) -> Self {
+    pub(crate) fn prepare_on_standard_ports(address: Ipv4Addr) -> Self {
         let mut processes = Self::prepare(1);
         processes.ike = vec![SocketAddr::from((address, 848))];
         processes.nat_port = 4500;
@@ -30,14 +30,14 @@ impl Processes {
         processes
     }
 
-    fn prepare_as(count: usize, shared: bool) -> Self {
+    fn prepare_files(count: usize, shared: bool) -> Self {
         let directory = tempfile::tempdir().expect("temporary directory");
         let home = directory.path().to_owned();
         let mut ports = Ports::new();
-        let (port, nat_port) = (ports.take(), ports.take());
-        let mut addresses = ports.addresses(count * 3);
+        let (port, nat_port) = (ports.reserve(), ports.reserve());
+        let mut addresses = ports.reserve_addresses(count * 3);
         let processes = Self {
-            authority: Authority::new(&home.join("tls")),
+            ca: TestCa::new(&home.join("tls")),
             metrics: addresses.split_off(count * 2),
             admins: addresses.split_off(count),
             peers: addresses,
@@ -49,8 +49,8 @@ impl Processes {
             nat_port,
             children: (0..count).map(|_| None).collect(),
             environment: Vec::new(),
-            shared,
-            named: count,
+            shared_config: shared,
+            configured: count,
             _ports: ports,
             _directory: directory,
             home,
@@ -71,28 +71,28 @@ impl Processes {
 
     /// Rewrites the configuration of key server `index`, which may be running, to list `count` key
     /// servers.
-    pub(crate) fn name(&mut self, index: usize, count: usize) {
-        self.named = count;
-        let text = self.text(index);
-        std::fs::write(self.configuration(index), text).expect("written");
+    pub(crate) fn set_configured_count(&mut self, index: usize, count: usize) {
+        self.configured = count;
+        let text = self.render_config(index);
+        std::fs::write(self.config_path(index), text).expect("written");
     }
 
     fn write_configuration(&self, index: usize) {
-        self.authority.issue(&format!("ks-{index}"));
-        std::fs::write(self.configuration(index), self.text(index)).expect("written");
+        self.ca.issue(&format!("ks-{index}"));
+        std::fs::write(self.config_path(index), self.render_config(index)).expect("written");
     }
 
     /// Reissues the certificate of key server `index` and returns it in DER form.
-    pub(crate) fn issue(&self, index: usize) -> Vec<u8> {
-        let files = self.authority.issue(&format!("ks-{index}"));
+    pub(crate) fn reissue_certificate(&self, index: usize) -> Vec<u8> {
+        let files = self.ca.issue(&format!("ks-{index}"));
         let certificate = rustls_pki_types::CertificateDer::from_pem_file(files.certificate);
         certificate.expect("a certificate").to_vec()
     }
 
-    fn text(&self, index: usize) -> String {
+    fn render_config(&self, index: usize) -> String {
         let name = format!("ks-{index}");
         let host = |address: SocketAddr| {
-            if self.shared {
+            if self.shared_config {
                 format!("localhost:{}", address.port())
             } else {
                 address.to_string()
@@ -101,7 +101,7 @@ impl Processes {
         let members: String = self
             .peers
             .iter()
-            .take(self.named)
+            .take(self.configured)
             .enumerate()
             .map(|(other, address)| {
                 let (address, priority) = (host(*address), 100 - other * 5);
@@ -111,7 +111,7 @@ impl Processes {
             })
             .collect();
         let (ike, nat) = (self.ike[index], self.nat_port);
-        let (head, priority, addresses) = if self.shared {
+        let (head, priority, addresses) = if self.shared_config {
             (String::new(), String::new(), String::new())
         } else {
             (
@@ -120,7 +120,7 @@ impl Processes {
                 format!("addresses: [\"{}\"], ", ike.ip()),
             )
         };
-        let told = host(self.admins[index]);
+        let advertised = host(self.admins[index]);
         format!(
             "{head}dataDirectory: data-{index}
 sealingKeyFile: sealing.key
@@ -133,7 +133,7 @@ cooperative:
   initialMembers:
 {members}admin:
   listen: \"{admin}\"
-  address: \"{told}\"
+  address: \"{advertised}\"
   tls: {{ certificateFile: tls/{name}.pem, keyFile: tls/{name}.key, clientTrustFile: tls/ca.pem }}
 metrics: {{ listen: \"{metrics}\" }}
 timing:
@@ -145,9 +145,9 @@ timing:
             peer = self.peers[index],
             admin = self.admins[index],
             metrics = self.metrics[index],
-            heartbeat = PATIENT.heartbeat.as_millis(),
-            minimum = PATIENT.election_minimum.as_millis(),
-            maximum = PATIENT.election_maximum.as_millis(),
+            heartbeat = RELAXED_TIMING.heartbeat.as_millis(),
+            minimum = RELAXED_TIMING.election_minimum.as_millis(),
+            maximum = RELAXED_TIMING.election_maximum.as_millis(),
         )
     }
 }

@@ -4,19 +4,19 @@ use super::Processes;
 
 impl Processes {
     /// Starts every key server and waits until each is ready.
-    pub(crate) async fn all_ready(mut self) -> Self {
+    pub(crate) async fn start_all(mut self) -> Self {
         for index in 0..self.children.len() {
             self.start(index);
         }
         for index in 0..self.children.len() {
-            self.ready(index).await;
+            self.wait_until_ready(index).await;
         }
         self
     }
 
     /// Counts the occurrences of `bytes` in the memory of key server `index`. Requires root.
-    pub(crate) fn copies(&self, index: usize, octets: &[u8]) -> usize {
+    pub(crate) fn count_in_memory(&self, index: usize, bytes: &[u8]) -> usize {
         let child = self.children[index].as_ref().expect("it runs");
-        processes::copies_in_memory(child.id(), octets).expect("process memory is readable")
+        processes::copies_in_memory(child.id(), bytes).expect("process memory is readable")
     }
 }

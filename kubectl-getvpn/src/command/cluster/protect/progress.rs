@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::conditions::MIGRATED;
 use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
-use operator_core::group_member::pods::is_going;
-use operator_core::protection::MEMBER;
+use operator_core::group_member::pods::is_finished_or_terminating;
+use operator_core::protection::DEFAULT_MEMBER;
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::workloads::{is_member, pods, recreate_hint};
-use crate::cluster::addresses::with_names;
-use crate::cluster::connection::{Connection, Kind};
+use super::workloads::{is_member, list_eligible_pods, recreate_hint};
+use crate::cluster::addresses::resolve_pod_names;
+use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::{items, text};
-use crate::command::Failure;
+use crate::cluster::table::{array_items, display_value};
+use crate::command::CommandError;
 use crate::command::delivery::POLL_INTERVAL;
 
 /// Interval between messages that report what is blocking a migration.
@@ -26,64 +26,68 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
 type Progress = Result<(), String>;
 
 /// Polls `check` until it succeeds, printing each state change. Returns `false` on timeout.
-pub(super) async fn wait(
-    what: &str,
+pub(super) async fn wait_until(
+    subject: &str,
     deadline: Instant,
     mut check: impl AsyncFnMut() -> Result<Progress, ClusterError>,
-) -> Result<bool, Failure> {
+) -> Result<bool, CommandError> {
     let mut printed = String::new();
     while let Err(state) = check().await? {
         if clock::now() >= deadline {
-            runtime::complain!(
-                "{what}: timed out: {state}. Run `kubectl getvpn diagnose` for details; this command is safe to rerun"
+            runtime::print_error!(
+                "{subject}: timed out: {state}. Run `kubectl getvpn diagnose` for details; this command is safe to rerun"
             );
             return Ok(false);
         }
         if state != printed {
-            say!("{what}: {state}");
+            try_println!("{subject}: {state}");
             printed = state;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    say!("{what}: done");
+    try_println!("{subject}: done");
     Ok(true)
 }
 
 /// Waits for the namespaces' migrations to complete, printing each new step. Returns `false` on
 /// rollback or timeout.
-pub(super) async fn migrated(
-    to: &Connection,
+pub(super) async fn wait_for_migrations(
+    connection: &Connection,
     namespaces: &BTreeSet<String>,
     deadline: Instant,
-) -> Result<bool, Failure> {
+) -> Result<bool, CommandError> {
     let mut pending: BTreeMap<&String, Value> =
         namespaces.iter().map(|it| (it, Value::Null)).collect();
     let mut next_reminder = clock::now() + REMINDER_INTERVAL;
     while !pending.is_empty() {
         let now = clock::now();
         for (namespace, printed) in std::mem::take(&mut pending) {
-            let status = status::<GroupMember>(&to.within(namespace), MEMBER).await?;
-            let (migration, what) = (&status["migration"], format!("migration of {namespace}"));
+            let status = current_status::<GroupMember>(
+                &connection.with_namespace(namespace),
+                DEFAULT_MEMBER,
+            )
+            .await?;
+            let (migration, subject) = (&status["migration"], format!("migration of {namespace}"));
             if status.is_object() && migration.is_null() {
                 continue;
             }
-            let Err(state) = condition(&status, MIGRATED) else {
-                say!("{what}: done");
+            let Err(state) = check_condition(&status, MIGRATED) else {
+                try_println!("{subject}: done");
                 continue;
             };
             if migration["lastHandledRetry"].is_string() {
-                runtime::complain!("{what}: {}", with_names(to, &state).await);
+                runtime::print_error!("{subject}: {}", resolve_pod_names(connection, &state).await);
                 return Ok(false);
             } else if now >= deadline {
-                runtime::complain!(
-                    "{what}: timed out: {}. The operator continues the migration",
-                    with_names(to, &state).await
+                runtime::print_error!(
+                    "{subject}: timed out: {}. The operator continues the migration",
+                    resolve_pod_names(connection, &state).await
                 );
                 return Ok(false);
             } else if migration["step"] != printed {
-                say!("{what}: {}", text(&migration["step"]));
+                try_println!("{subject}: {}", display_value(&migration["step"]));
             } else if now >= next_reminder {
-                say!("{what}: {}", with_names(to, &state).await);
+                try_println!("{subject}: {}", resolve_pod_names(connection, &state).await);
             }
             pending.insert(namespace, migration["step"].clone());
         }
@@ -96,11 +100,11 @@ pub(super) async fn migrated(
 }
 
 /// Returns the status of an object, or `null` until the operator has seen its current spec.
-pub(super) async fn status<K: Kind + serde::Serialize>(
-    there: &Connection,
+pub(super) async fn current_status<K: NamespacedResource + serde::Serialize>(
+    connection: &Connection,
     name: &str,
 ) -> Result<Value, ClusterError> {
-    let object = there.named::<K>().get(name).await;
+    let object = connection.namespaced_api::<K>().get(name).await;
     let mut object =
         json!(object.map_err(ClusterError::api(format!("read {} {name}", K::kind(&()))))?);
     let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
@@ -111,7 +115,7 @@ pub(super) async fn status<K: Kind + serde::Serialize>(
     })
 }
 
-pub(super) fn condition(status: &Value, kind: &str) -> Progress {
+pub(super) fn check_condition(status: &Value, kind: &str) -> Progress {
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let found = conditions
         .find(|it| it["type"] == kind)
@@ -123,20 +127,22 @@ pub(super) fn condition(status: &Value, kind: &str) -> Progress {
     Err(found["message"].as_str().unwrap_or_default().to_owned())
 }
 
-pub(super) async fn all_registered(
-    there: &Connection,
+pub(super) async fn check_all_registered(
+    connection: &Connection,
     placement: MemberPlacement,
 ) -> Result<Progress, ClusterError> {
     let (pods, status) = (
-        pods(there).await?,
-        status::<GroupMember>(there, MEMBER).await?,
+        list_eligible_pods(connection).await?,
+        current_status::<GroupMember>(connection, DEFAULT_MEMBER).await?,
     );
-    let (all, registered) = (
-        pods.iter().filter(|it| !is_going(it)).count() as u64,
+    let (total, registered) = (
+        pods.iter()
+            .filter(|it| !is_finished_or_terminating(it))
+            .count() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
     // An existing group may have no rule for these pods.
-    if let Some(found) = items(&status["conditions"])
+    if let Some(found) = array_items(&status["conditions"])
         .find(|it| it["type"] == TRAFFIC_IN_CLEAR && it["status"] == "True")
     {
         return Ok(Err(found["message"]
@@ -145,12 +151,12 @@ pub(super) async fn all_registered(
             .to_owned()));
     }
     let outsider = pods.iter().find(|pod| !is_member(pod));
-    if outsider.is_none() && registered >= all {
+    if outsider.is_none() && registered >= total {
         return Ok(Ok(()));
     }
     let hint = outsider
-        .filter(|it| placement == MemberPlacement::Sidecar || is_going(it))
+        .filter(|it| placement == MemberPlacement::Sidecar || is_finished_or_terminating(it))
         .map(recreate_hint)
         .unwrap_or_default();
-    Ok(Err(format!("{registered} of {all} have keys{hint}")))
+    Ok(Err(format!("{registered} of {total} have keys{hint}")))
 }

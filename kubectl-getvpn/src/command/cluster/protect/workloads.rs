@@ -5,32 +5,34 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{has_ended, has_member_on_node, is_going, workload};
+use operator_core::group_member::pods::{
+    has_member_on_node, is_finished, is_finished_or_terminating, workload,
+};
 use operator_core::labels;
-use operator_core::selection::{PodLabels, takes_part};
+use operator_core::selection::{PodLabels, is_injectable};
 use runtime::clock;
 use serde_json::json;
 
-use crate::cluster::connection::{Connection, merge};
+use crate::cluster::connection::{Connection, merge_patch};
 use crate::cluster::error::ClusterError;
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// The annotation that `kubectl rollout restart` sets.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// Lists the pods of a namespace that can be members. Includes terminating pods, because they still
 /// send traffic.
-pub(super) async fn pods(there: &Connection) -> Result<Vec<Pod>, ClusterError> {
-    let mut pods: Vec<Pod> = there.list(None, "list pods").await?;
+pub(super) async fn list_eligible_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
+    let mut pods: Vec<Pod> = connection.list(None, "list pods").await?;
     let has_own_network = |pod: &Pod| {
         pod.spec
             .as_ref()
             .is_some_and(|it| it.host_network != Some(true))
     };
     pods.retain(|pod| {
-        !has_ended(pod)
+        !is_finished(pod)
             && has_own_network(pod)
-            && (is_member(pod) || takes_part(PodLabels::of(&pod.metadata)))
+            && (is_member(pod) || is_injectable(PodLabels::from_metadata(&pod.metadata)))
     });
     Ok(pods)
 }
@@ -40,7 +42,7 @@ pub(super) fn is_member(pod: &Pod) -> bool {
 }
 
 pub(super) fn recreate_hint(pod: &Pod) -> String {
-    if is_going(pod) {
+    if is_finished_or_terminating(pod) {
         return format!("; `{}` is terminating", pod.name_any());
     }
     let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet"];
@@ -59,24 +61,50 @@ pub(super) fn recreate_hint(pod: &Pod) -> String {
 }
 
 /// Restarts each Deployment, StatefulSet and DaemonSet that has a pod matching `needs_restart`.
-pub(super) async fn restart(
-    there: &Connection,
+pub(super) async fn restart_workloads(
+    connection: &Connection,
     needs_restart: impl Fn(&Pod) -> bool,
-) -> Result<(), Failure> {
-    let pods = pods(there).await?;
-    let outdated = pods.iter().filter(|it| !is_going(it) && needs_restart(it));
+) -> Result<(), CommandError> {
+    let pods = list_eligible_pods(connection).await?;
+    let outdated = pods
+        .iter()
+        .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
     let workloads: BTreeSet<_> = outdated.filter_map(workload).collect();
     let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
     for (kind, name) in workloads {
-        let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT: now.to_string() } } } } });
-        let doing = "restart a workload";
+        let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
+        let operation = "restart a workload";
         match kind {
-            "Deployment" => merge(&there.named::<Deployment>(), name, patch, doing).await?,
-            "StatefulSet" => merge(&there.named::<StatefulSet>(), name, patch, doing).await?,
-            "DaemonSet" => merge(&there.named::<DaemonSet>(), name, patch, doing).await?,
+            "Deployment" => {
+                merge_patch(
+                    &connection.namespaced_api::<Deployment>(),
+                    name,
+                    patch,
+                    operation,
+                )
+                .await?
+            }
+            "StatefulSet" => {
+                merge_patch(
+                    &connection.namespaced_api::<StatefulSet>(),
+                    name,
+                    patch,
+                    operation,
+                )
+                .await?
+            }
+            "DaemonSet" => {
+                merge_patch(
+                    &connection.namespaced_api::<DaemonSet>(),
+                    name,
+                    patch,
+                    operation,
+                )
+                .await?
+            }
             _ => continue,
         }
-        say!("{kind} {}/{name}: restarted", there.namespace);
+        try_println!("{kind} {}/{name}: restarted", connection.namespace);
     }
     Ok(())
 }

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
-use super::Plan;
+use super::GroupPlan;
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::device::{AccessList, CryptoIdentity};
-use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
 /// Maximum number of addresses or subjects in an authorization list.
-pub(super) const MOST: usize = 64;
-const LONGEST_SUBJECT: usize = 256;
+pub(super) const MAX_AUTHORIZATION_ENTRIES: usize = 64;
+const MAX_SUBJECT_LEN: usize = 256;
 /// Warning appended to each note about an authorization setting that could not be converted.
-const OPEN: &str = "any authenticated member may join the imported group";
+const OPEN_GROUP_WARNING: &str = "any authenticated member may join the imported group";
 
-pub(super) struct Access {
+pub(super) struct AccessControl {
     pub(super) authentication: Node,
     /// The group's `identity` field, or `None` for the default.
     pub(super) identity: Option<&'static str>,
@@ -24,26 +24,26 @@ pub(super) struct Access {
 }
 
 /// Builds the `authentication` field for a group that uses pre-shared keys.
-pub(super) fn by_pre_shared_key(group: &str) -> Node {
+pub(super) fn psk_authentication(group: &str) -> Node {
     let secret = Node::named(format!("{group}-psk"));
-    mode("PreSharedKey").with("preSharedKeySecretRef", secret)
+    mode_node("PreSharedKey").with_field("preSharedKeySecretRef", secret)
 }
 
 /// Builds an `authorization` field that accepts pre-shared key members registering from `nets`.
-pub(super) fn by_addresses(nets: &[IpNet]) -> Node {
-    let addresses = Node::texts(nets.iter().map(ToString::to_string));
-    mode("PreSharedKey").with("addresses", addresses)
+pub(super) fn address_authorization(nets: &[IpNet]) -> Node {
+    let addresses = Node::string_list(nets.iter().map(ToString::to_string));
+    mode_node("PreSharedKey").with_field("addresses", addresses)
 }
 
-fn mode(mode: &str) -> Node {
-    Node::fields().with("mode", mode)
+fn mode_node(mode: &str) -> Node {
+    Node::mapping().with_field("mode", mode)
 }
 
 /// Derives a group's access control from its first key server's configuration.
-pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
-    let (device, _, server) = plan.first();
+pub(super) fn convert(plan: &GroupPlan<'_>, notes: &mut Notes) -> AccessControl {
+    let (device, _, server) = plan.first_server();
     let ike = &device.ike;
-    let said: Vec<(usize, bool)> = ike
+    let policy_methods: Vec<(usize, bool)> = ike
         .policies
         .iter()
         .filter_map(|policy| Some((policy.line, policy.pre_shared?)))
@@ -53,11 +53,14 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
     let profile = server.ikev2_profile.as_ref();
     let by_profile = profile.and_then(|name| ike.profiles.get(name).copied());
     let pre_shared = by_profile.unwrap_or_else(|| {
-        said.first()
-            .map_or(!ike.pre_shared_keys.is_empty(), |(_, first)| *first)
+        policy_methods
+            .first()
+            .map_or(!ike.pre_shared_key_lines.is_empty(), |(_, first)| *first)
     });
     if by_profile.is_none()
-        && let Some((line, _)) = said.iter().find(|(_, other)| *other != pre_shared)
+        && let Some((line, _)) = policy_methods
+            .iter()
+            .find(|(_, other)| *other != pre_shared)
     {
         let message = format!(
             "a group supports only one authentication method; the first policy is used, so members authenticate by {}",
@@ -67,11 +70,11 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
                 "certificate"
             }
         );
-        notes.add(device.source, *line, Weight::Lost, message);
+        notes.add(device.source, *line, Severity::Lost, message);
     }
-    if let (Some(line), true) = (ike.pre_shared_keys.first(), pre_shared) {
+    if let (Some(line), true) = (ike.pre_shared_key_lines.first(), pre_shared) {
         let message = "pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names";
-        notes.add(device.source, *line, Weight::Lost, message);
+        notes.add(device.source, *line, Severity::Lost, message);
     }
     let mut identity = match ike.identity.as_deref() {
         Some("hostname") => Some("Hostname"),
@@ -82,26 +85,36 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
     let by_address = server.authorization_address.as_ref();
     let mut authorization = None;
     if let Some((line, name)) = by_name {
-        match by_identity(device.identities.get(name), name, pre_shared) {
+        match convert_crypto_identity(device.identities.get(name), name, pre_shared) {
             Ok((kind, node)) => (identity, authorization) = (Some(kind), Some(node)),
-            Err(why) => notes.add(device.source, *line, Weight::Lost, format!("{why}; {OPEN}")),
+            Err(reason) => notes.add(
+                device.source,
+                *line,
+                Severity::Lost,
+                format!("{reason}; {OPEN_GROUP_WARNING}"),
+            ),
         }
     }
     if let (Some((line, name)), None) = (by_address, &authorization) {
-        match by_list(device.access_lists.get(name), name, pre_shared) {
+        match convert_authorization_acl(device.access_lists.get(name), name, pre_shared) {
             Ok(node) => authorization = Some(node),
-            Err(why) => notes.add(device.source, *line, Weight::Lost, format!("{why}; {OPEN}")),
+            Err(reason) => notes.add(
+                device.source,
+                *line,
+                Severity::Lost,
+                format!("{reason}; {OPEN_GROUP_WARNING}"),
+            ),
         }
     } else if let Some((line, _)) = by_address {
         let message = "members are authorized by identity only; the address restriction is dropped";
-        notes.add(device.source, *line, Weight::Changed, message);
+        notes.add(device.source, *line, Severity::Changed, message);
     }
     let authentication = if pre_shared {
-        by_pre_shared_key(&plan.name)
+        psk_authentication(&plan.name)
     } else {
-        mode("Certificate")
+        mode_node("Certificate")
     };
-    Access {
+    AccessControl {
         authentication,
         identity,
         authorization,
@@ -110,7 +123,7 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
 
 /// Converts a `crypto identity` to the `identity` and `authorization` fields, or returns the reason
 /// why it cannot be converted.
-fn by_identity(
+fn convert_crypto_identity(
     found: Option<&CryptoIdentity>,
     name: &str,
     pre_shared: bool,
@@ -119,13 +132,13 @@ fn by_identity(
     let found = found.ok_or_else(missing)?;
     match (pre_shared, &found.domain) {
         (false, None) => {
-            let unfit = "the DN attributes of the crypto identity cannot be converted to subject patterns";
-            let subjects = Node::texts(subjects(found).ok_or(unfit)?);
-            Ok(("DistinguishedName", mode("Certificate").with("subjects", subjects)))
+            let unsupported = "the DN attributes of the crypto identity cannot be converted to subject patterns";
+            let subjects = Node::string_list(subject_patterns(found).ok_or(unsupported)?);
+            Ok(("DistinguishedName", mode_node("Certificate").with_field("subjects", subjects)))
         }
         (true, Some(domain)) if domain.len() <= 250 && !domain.is_empty() => {
-            let names = Node::texts([domain.clone(), format!("*.{domain}")]);
-            Ok(("Hostname", mode("PreSharedKey").with("hostnames", names)))
+            let names = Node::string_list([domain.clone(), format!("*.{domain}")]);
+            Ok(("Hostname", mode_node("PreSharedKey").with_field("hostnames", names)))
         }
         _ => Err("members are authorized by subject with certificates, and by name or address with pre-shared keys".into()),
     }
@@ -133,23 +146,27 @@ fn by_identity(
 
 /// Converts an access list to the `authorization` field, or returns the reason why it cannot be
 /// converted.
-fn by_list(list: Option<&AccessList>, name: &str, pre_shared: bool) -> Result<Node, String> {
+fn convert_authorization_acl(
+    list: Option<&AccessList>,
+    name: &str,
+    pre_shared: bool,
+) -> Result<Node, String> {
     let missing = || format!("there is no access list `{name}` in this configuration");
-    let nets = allowed(list.ok_or_else(missing)?);
+    let nets = permitted_sources(list.ok_or_else(missing)?);
     match nets.len() {
         _ if !pre_shared => {
             Err("members with certificates are authorized by subject, not by address".into())
         }
-        1..=MOST => Ok(by_addresses(&nets)),
+        1..=MAX_AUTHORIZATION_ENTRIES => Ok(address_authorization(&nets)),
         count => Err(format!(
-            "the access list `{name}` expands to {count} prefixes, but only 1 to {MOST} are supported"
+            "the access list `{name}` expands to {count} prefixes, but only 1 to {MAX_AUTHORIZATION_ENTRIES} are supported"
         )),
     }
 }
 
 /// Returns the source prefixes that an ACL permits: each `permit` entry minus all preceding `deny`
 /// entries.
-pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
+pub(super) fn permitted_sources(list: &AccessList) -> Vec<IpNet> {
     let mut denied: Vec<IpNet> = Vec::new();
     let mut allowed: Vec<IpNet> = Vec::new();
     for entry in &list.entries {
@@ -159,21 +176,21 @@ pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
         }
         // Skip entries with conditions or unparsed parts, because ignoring those would authorize
         // too many members.
-        if !entry.conditions.is_empty() || entry.unread.is_some() {
+        if !entry.conditions.is_empty() || entry.parse_error.is_some() {
             continue;
         }
-        let mut left = entry.source.nets.clone();
-        for hole in &denied {
-            left = left
+        let mut remaining = entry.source.nets.clone();
+        for excluded in &denied {
+            remaining = remaining
                 .into_iter()
-                .flat_map(|net| address::without(net, *hole))
+                .flat_map(|net| address::subtract(net, *excluded))
                 .collect();
-            if left.len() > 4 * MOST {
+            if remaining.len() > 4 * MAX_AUTHORIZATION_ENTRIES {
                 break;
             }
         }
-        allowed.extend(left);
-        if allowed.len() > 4 * MOST {
+        allowed.extend(remaining);
+        if allowed.len() > 4 * MAX_AUTHORIZATION_ENTRIES {
             break;
         }
     }
@@ -182,9 +199,9 @@ pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
 
 /// Returns patterns that match subjects containing all of the identity's attributes, in order.
 /// Returns `None` if there are no attributes or the patterns exceed the limits.
-fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
-    let written = identity.attributes.iter();
-    let attributes: Vec<String> = written
+fn subject_patterns(identity: &CryptoIdentity) -> Option<Vec<String>> {
+    let configured = identity.attributes.iter();
+    let attributes: Vec<String> = configured
         .filter_map(|attribute| attribute.split_once('='))
         .map(|(name, value)| format!("{}={}", name.trim().to_ascii_uppercase(), value.trim()))
         .collect();
@@ -194,7 +211,7 @@ fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
     for attribute in rest {
         let longer = |pattern| [",", ",*,"].map(|gap| format!("{pattern}{gap}{attribute}"));
         patterns = patterns.into_iter().flat_map(longer).collect();
-        if patterns.len() > MOST {
+        if patterns.len() > MAX_AUTHORIZATION_ENTRIES {
             return None;
         }
     }
@@ -202,7 +219,8 @@ fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
         .iter()
         .flat_map(|pattern| [pattern.clone(), format!("{pattern},*")])
         .collect();
-    let short = |pattern: &String| pattern.chars().count() <= LONGEST_SUBJECT;
+    let short = |pattern: &String| pattern.chars().count() <= MAX_SUBJECT_LEN;
     let distinct = BTreeSet::from_iter(&patterns).len() == patterns.len();
-    (patterns.len() <= MOST && patterns.iter().all(short) && distinct).then_some(patterns)
+    (patterns.len() <= MAX_AUTHORIZATION_ENTRIES && patterns.iter().all(short) && distinct)
+        .then_some(patterns)
 }

@@ -2,26 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use super::Plan;
-use super::name::Names;
-use super::partition::{self, Room};
+use super::GroupPlan;
+use super::name::NameAllocator;
+use super::partition::{self, RuleBudget};
 use super::rules::{self, GroupRule};
 use super::timing;
 use crate::import::cisco_ios::device::{Association, Device, Replay, TransformSet};
-use crate::import::cisco_ios::note::{Notes, Weight};
-use crate::import::cisco_ios::rule::{self, Role};
+use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::rule::{self, AclRole};
 use crate::import::yaml::Node;
 
 /// Rule count above which adjacent prefixes are aggregated. Shorter ACLs are kept as written.
-const MOST_WRITTEN_OUT: usize = operator_core::group::MOST_PERMITS;
+const AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMITS;
 /// Multiplier from an `sa ipsec` number to the SecurityAssociation's `order`.
-const STEP: u32 = 100;
+const ORDER_STEP: u32 = 100;
 /// Maximum value of a SecurityAssociation's `order`.
-const LARGEST_ORDER: u32 = 10_000;
+const MAX_ORDER: u32 = 10_000;
 
 /// Builds the SecurityAssociations of a group.
-pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
-    let (device, group, server) = plan.first();
+pub(super) fn build_associations(
+    plan: &GroupPlan<'_>,
+    names: &mut NameAllocator,
+    notes: &mut Notes,
+) -> Vec<Node> {
+    let (device, group, server) = plan.first_server();
     let mut nodes = Vec::new();
     let mut orders = BTreeSet::new();
     if server.associations.is_empty() {
@@ -29,29 +33,29 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
             "group `{}` has no `sa ipsec`: nothing is encrypted until it has a SecurityAssociation",
             group.name
         );
-        notes.add(device.source, server.line, Weight::Lost, message);
+        notes.add(device.source, server.line, Severity::Lost, message);
     }
-    let mut room = Room::of_a_group();
+    let mut budget = RuleBudget::for_group();
     for association in &server.associations {
         let (list, rules) = group_rules(device, association, notes);
         let permits = rules.iter().any(|rule| rule.rule.permit);
-        let (portions, left_out) = partition::portions(rules, &mut room);
-        if let (Some(first), true) = (left_out.first(), permits) {
+        let (portions, omitted_lines) = partition::split_into_batches(rules, &mut budget);
+        if let (Some(first), true) = (omitted_lines.first(), permits) {
             let message = format!(
                 "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
-                left_out.len(),
+                omitted_lines.len(),
                 association.number,
-                operator_core::group::MOST_PERMITS,
-                operator_core::group::MOST_SECURITY_ASSOCIATIONS,
+                operator_core::group::MAX_PERMITS,
+                operator_core::group::MAX_SECURITY_ASSOCIATIONS,
             );
-            notes.sum_up(device.source, message);
+            notes.add_summary(device.source, message);
         }
         if !permits {
             let message = format!(
                 "`sa ipsec {}` has no permit entry; it encrypts nothing and is omitted",
                 association.number
             );
-            notes.add(device.source, association.line, Weight::Lost, message);
+            notes.add(device.source, association.line, Severity::Lost, message);
             continue;
         }
         if portions.len() > 1 {
@@ -59,28 +63,33 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
                 "the access list has too many rules for one SecurityAssociation; it is split into {} SecurityAssociations with separate keys",
                 portions.len()
             );
-            notes.add(device.source, association.line, Weight::Changed, message);
+            notes.add(device.source, association.line, Severity::Changed, message);
         }
-        let transform = Node::fields().with("encryption", encryption(device, association, notes));
-        let (seconds, kilobytes) = timing::of_association(device, association, notes);
+        let transform =
+            Node::mapping().with_field("encryption", encryption(device, association, notes));
+        let (seconds, kilobytes) = timing::association_lifetimes(device, association, notes);
         let anti_replay = anti_replay(device, association, notes);
-        for portion in &portions {
-            let Some(order) = order(association.number, &mut orders) else {
+        for batch in &portions {
+            let Some(order) = allocate_order(association.number, &mut orders) else {
                 let message = "no free `order` value remains; this SecurityAssociation is omitted";
-                notes.add(device.source, association.line, Weight::Lost, message);
+                notes.add(device.source, association.line, Severity::Lost, message);
                 continue;
             };
             let base: String = plan.name.chars().take(45).collect();
-            let name = names.unique(&format!("{base}-sa-{}", association.number), 63);
-            let spec = Node::fields()
-                .with("groupRef", Node::named(plan.name.as_str()))
-                .with("order", i64::from(order))
-                .with("transform", transform.clone())
-                .with_some("lifetimeSeconds", seconds)
-                .with_some("lifetimeKilobytes", kilobytes)
-                .with("antiReplay", anti_replay.clone())
-                .with("rules", rules::rule_nodes(&list, portion));
-            nodes.push(super::group::object("SecurityAssociation", &name, spec));
+            let name = names.allocate(&format!("{base}-sa-{}", association.number), 63);
+            let spec = Node::mapping()
+                .with_field("groupRef", Node::named(plan.name.as_str()))
+                .with_field("order", i64::from(order))
+                .with_field("transform", transform.clone())
+                .with_optional_field("lifetimeSeconds", seconds)
+                .with_optional_field("lifetimeKilobytes", kilobytes)
+                .with_field("antiReplay", anti_replay.clone())
+                .with_field("rules", rules::rule_nodes(&list, batch));
+            nodes.push(super::group::build_resource(
+                "SecurityAssociation",
+                &name,
+                spec,
+            ));
         }
     }
     nodes
@@ -98,13 +107,13 @@ fn group_rules(
         match device.access_lists.get(name) {
             Some(list) => {
                 names.push(name.as_str());
-                expanded.extend(rule::expand(device, list, Role::Group, notes));
+                expanded.extend(rule::expand(device, list, AclRole::Group, notes));
             }
             None => {
                 let message = format!(
                     "there is no access list `{name}` in this configuration; the imported group does not encrypt its traffic"
                 );
-                notes.add(device.source, *line, Weight::Lost, message);
+                notes.add(device.source, *line, Severity::Lost, message);
             }
         }
     }
@@ -114,46 +123,48 @@ fn group_rules(
         [] => "acl".to_owned(),
         several => several.join("-"),
     };
-    if expanded.len() > MOST_WRITTEN_OUT {
-        expanded = partition::summarised(expanded);
+    if expanded.len() > AGGREGATION_THRESHOLD {
+        expanded = partition::aggregate_rules(expanded);
     }
-    (name, rules::joined(expanded, device.source, notes))
+    (name, rules::merge_mirrored(expanded, device.source, notes))
 }
 
 /// Allocates an unused `order` value, starting from the value derived from the `sa ipsec` number.
-fn order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
-    let wanted = number.saturating_mul(STEP).clamp(STEP, LARGEST_ORDER);
-    let order = (wanted..=LARGEST_ORDER)
-        .chain(1..wanted)
+fn allocate_order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
+    let preferred = number
+        .saturating_mul(ORDER_STEP)
+        .clamp(ORDER_STEP, MAX_ORDER);
+    let order = (preferred..=MAX_ORDER)
+        .chain(1..preferred)
         .find(|order| !taken.contains(order))?;
     taken.insert(order);
     Some(order)
 }
 
 fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) -> Node {
-    match replay(device, association) {
-        Replay::Disabled => Node::fields().with("mode", "Disabled"),
-        Replay::Counter => Node::fields().with("mode", "Counter"),
+    match replay_mode(device, association) {
+        Replay::Disabled => Node::mapping().with_field("mode", "Disabled"),
+        Replay::Counter => Node::mapping().with_field("mode", "Counter"),
         Replay::Time(window) => {
-            let within = window.clamp(100, 100_000);
-            if within != window {
+            let clamped = window.clamp(100, 100_000);
+            if clamped != window {
                 let message = format!(
-                    "the anti-replay window of {window} ms becomes {within} ms; the allowed range is 100 to 100000"
+                    "the anti-replay window of {window} ms becomes {clamped} ms; the allowed range is 100 to 100000"
                 );
-                notes.add(device.source, association.line, Weight::Changed, message);
+                notes.add(device.source, association.line, Severity::Changed, message);
             }
-            let node = Node::fields().with("mode", "TimeBased");
-            if within % 1_000 == 0 {
-                node.with("windowSeconds", within / 1_000)
+            let node = Node::mapping().with_field("mode", "TimeBased");
+            if clamped % 1_000 == 0 {
+                node.with_field("windowSeconds", clamped / 1_000)
             } else {
-                node.with("windowMilliseconds", within)
+                node.with_field("windowMilliseconds", clamped)
             }
         }
     }
 }
 
 /// Returns the effective anti-replay mode of an `sa ipsec` block.
-pub(super) fn replay(device: &Device, association: &Association) -> Replay {
+pub(super) fn replay_mode(device: &Device, association: &Association) -> Replay {
     association.replay.unwrap_or(if device.replay_disabled {
         Replay::Disabled
     } else {
@@ -169,17 +180,17 @@ fn transform_set<'a>(
     association: &Association,
 ) -> Result<&'a TransformSet, (usize, String)> {
     let Some((line, name)) = &association.profile else {
-        let why = format!("`sa ipsec {}` has no profile", association.number);
-        return Err((association.line, why));
+        let reason = format!("`sa ipsec {}` has no profile", association.number);
+        return Err((association.line, reason));
     };
     let Some(profile) = device.ipsec_profiles.get(name) else {
-        let why = format!("there is no IPsec profile `{name}` in this configuration");
-        return Err((*line, why));
+        let reason = format!("there is no IPsec profile `{name}` in this configuration");
+        return Err((*line, reason));
     };
     let set = profile.transform_set.as_ref();
-    let why = format!("the transform set of profile `{name}` is not in this configuration");
+    let reason = format!("the transform set of profile `{name}` is not in this configuration");
     set.and_then(|set| device.transform_sets.get(set))
-        .ok_or((profile.line, why))
+        .ok_or((profile.line, reason))
 }
 
 /// Maps the transform set of an `sa ipsec` block to a cipher. The result is always an AEAD cipher.
@@ -188,13 +199,13 @@ pub(super) fn encryption(
     association: &Association,
     notes: &mut Notes,
 ) -> &'static str {
-    const STRONGEST: &str = "AES256GCM";
+    const STRONGEST_CIPHER: &str = "AES256GCM";
     let set = match transform_set(device, association) {
         Ok(set) => set,
-        Err((line, why)) => {
-            let message = format!("{why}; the cipher defaults to {STRONGEST}");
-            notes.add(device.source, line, Weight::Lost, message);
-            return STRONGEST;
+        Err((line, reason)) => {
+            let message = format!("{reason}; the cipher defaults to {STRONGEST_CIPHER}");
+            notes.add(device.source, line, Severity::Lost, message);
+            return STRONGEST_CIPHER;
         }
     };
     let words: Vec<&str> = set.transforms.iter().map(String::as_str).collect();
@@ -204,7 +215,7 @@ pub(super) fn encryption(
     };
     let sizes = (after("esp-gcm"), after("esp-aes"));
     let cipher = match sizes.0.or(sizes.1) {
-        Some("256" | "192") | None => STRONGEST,
+        Some("256" | "192") | None => STRONGEST_CIPHER,
         Some(_) => "AES128GCM",
     };
     let change = match sizes {
@@ -221,17 +232,17 @@ pub(super) fn encryption(
         }
         (None, None) => Some("the original cipher is not supported"),
     };
-    let written = words.join(" ");
-    if let Some(why) = change {
-        let message = format!("`{written}`: the cipher becomes {cipher}: {why}");
-        notes.add(device.source, set.line, Weight::Changed, message);
+    let transforms = words.join(" ");
+    if let Some(reason) = change {
+        let message = format!("`{transforms}`: the cipher becomes {cipher}: {reason}");
+        notes.add(device.source, set.line, Severity::Changed, message);
     }
     if words
         .iter()
         .any(|word| word.starts_with("ah-") || *word == "comp-lzs")
     {
-        let message = format!("`{written}`: AH and compression are not supported");
-        notes.add(device.source, set.line, Weight::Lost, message);
+        let message = format!("`{transforms}`: AH and compression are not supported");
+        notes.add(device.source, set.line, Severity::Lost, message);
     }
     cipher
 }

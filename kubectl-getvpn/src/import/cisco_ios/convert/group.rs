@@ -3,77 +3,80 @@
 use std::net::IpAddr;
 
 use super::timing::{self, Timing};
-use super::{Plan, access, registration};
+use super::{GroupPlan, access, registration};
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, Server};
-use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
 /// Maximum number of key servers in a group.
-pub(super) const MOST_KEY_SERVERS: usize = 8;
+pub(super) const MAX_KEY_SERVERS: usize = 8;
 
 /// Builds a getvpn resource with the given kind, name and spec.
-pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
-    Node::fields()
-        .with("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
-        .with("kind", kind)
-        .with("metadata", Node::named(name))
-        .with("spec", spec)
+pub(super) fn build_resource(kind: &'static str, name: &str, spec: Node) -> Node {
+    Node::mapping()
+        .with_field("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
+        .with_field("kind", kind)
+        .with_field("metadata", Node::named(name))
+        .with_field("spec", spec)
 }
 
 /// Returns the key server addresses by ordinal: the first configuration's local address, followed
 /// by its peers.
-pub(super) fn addresses(plan: &Plan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
-    let (device, group, server) = plan.first();
+pub(super) fn key_server_addresses(plan: &GroupPlan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
+    let (device, group, server) = plan.first_server();
     let mut addresses = vec![server.address];
     for peer in &server.peers {
         if !addresses.contains(&Some(*peer)) {
             addresses.push(Some(*peer));
         }
     }
-    if addresses.len() > MOST_KEY_SERVERS {
+    if addresses.len() > MAX_KEY_SERVERS {
         let message = format!(
-            "group `{}` has {} key servers; the maximum is {MOST_KEY_SERVERS}",
+            "group `{}` has {} key servers; the maximum is {MAX_KEY_SERVERS}",
             group.name,
             addresses.len()
         );
-        notes.add(device.source, server.line, Weight::Lost, message);
-        addresses.truncate(MOST_KEY_SERVERS);
+        notes.add(device.source, server.line, Severity::Lost, message);
+        addresses.truncate(MAX_KEY_SERVERS);
     }
     addresses
 }
 
-pub(super) fn node(plan: &Plan<'_>, devices: &[Device], notes: &mut Notes) -> Node {
-    let (device, _, server) = plan.first();
-    let timing = timing::decide(device, server, notes);
+pub(super) fn build_group(plan: &GroupPlan<'_>, devices: &[Device], notes: &mut Notes) -> Node {
+    let (device, _, server) = plan.first_server();
+    let timing = timing::convert(device, server, notes);
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
             "the RSA key `{label}` is not part of the configuration text; the key servers generate a new 3072-bit key (`kubectl getvpn rsa import {} --file FILE --label LABEL` imports an existing key)",
             plan.name
         );
-        notes.add(device.source, *line, Weight::Hint, message);
+        notes.add(device.source, *line, Severity::Hint, message);
     }
-    let access = access::decide(plan, notes);
+    let access = access::convert(plan, notes);
     let joins = |it: &Group| it.server.is_none() && it.identity == Some(plan.identity);
     let is_member = |device: &&Device| device.groups.iter().any(joins);
     let members: Vec<&Device> = devices.iter().filter(is_member).collect();
-    let several = plan.addresses.len() > 1;
-    let spec = begun(plan, notes)
-        .with("keyServers", key_servers(plan, notes))
-        .with("authentication", access.authentication)
-        .with_some("identity", access.identity)
-        .with_some("authorization", access.authorization)
-        .with_some(
+    let redundant = plan.addresses.len() > 1;
+    let spec = base_spec(plan, notes)
+        .with_field("keyServers", key_servers(plan, notes))
+        .with_field("authentication", access.authentication)
+        .with_optional_field("identity", access.identity)
+        .with_optional_field("authorization", access.authorization)
+        .with_optional_field(
             "registration",
-            registration::node(device, &members, several, notes),
+            registration::build_registration(device, &members, redundant, notes),
         )
-        .with_some("traffic", traffic(Node::fields(), &timing).unless_empty())
-        .with("rekey", rekey(device, server, &timing, notes));
-    object("GetVpnGroup", &plan.name, spec)
+        .with_optional_field(
+            "traffic",
+            with_traffic_lifetimes(Node::mapping(), &timing).non_empty(),
+        )
+        .with_field("rekey", rekey(device, server, &timing, notes));
+    build_resource("GetVpnGroup", &plan.name, spec)
 }
 
 /// Converts an IOS group identity to a 31-bit `groupID`.
-pub(super) fn number(identity: GroupIdentity) -> u32 {
+pub(super) fn group_id(identity: GroupIdentity) -> u32 {
     let number = match identity {
         GroupIdentity::Number(number) => number,
         GroupIdentity::Address(address) => u32::from(address),
@@ -82,37 +85,37 @@ pub(super) fn number(identity: GroupIdentity) -> u32 {
 }
 
 /// Builds the first fields of the `spec`: `groupID`, `description` and `direction`.
-pub(super) fn begun(plan: &Plan<'_>, notes: &mut Notes) -> Node {
-    let (device, group, server) = plan.first();
-    let what = match plan.identity {
+pub(super) fn base_spec(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+    let (device, group, server) = plan.first_server();
+    let original = match plan.identity {
         GroupIdentity::Number(number) => number.to_string(),
         GroupIdentity::Address(address) => address.to_string(),
     };
-    let id = number(plan.identity);
+    let id = group_id(plan.identity);
     if plan.identity != GroupIdentity::Number(id) {
         let message = format!(
-            "identity {what} becomes group ID {id}, which members must use; group IDs are numbers up to 2147483647"
+            "identity {original} becomes group ID {id}, which members must use; group IDs are numbers up to 2147483647"
         );
-        notes.add(device.source, group.line, Weight::Changed, message);
+        notes.add(device.source, group.line, Severity::Changed, message);
     }
     let text = match &device.hostname {
         Some(host) => format!("Imported from group {} of {host}", group.name),
         None => format!("Imported from group {}", group.name),
     };
-    Node::fields()
-        .with("groupID", i64::from(id))
-        .with("description", text.chars().take(250).collect::<String>())
-        .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
+    Node::mapping()
+        .with_field("groupID", i64::from(id))
+        .with_field("description", text.chars().take(250).collect::<String>())
+        .with_optional_field("direction", server.receive_only.then_some("ReceiveOnly"))
 }
 
 /// Adds the configured traffic key lifetimes to a `traffic` node.
-pub(super) fn traffic(node: Node, timing: &Timing) -> Node {
-    node.with_some("lifetimeSeconds", timing.traffic_seconds)
-        .with_some("lifetimeKilobytes", timing.traffic_kilobytes)
+pub(super) fn with_traffic_lifetimes(node: Node, timing: &Timing) -> Node {
+    node.with_optional_field("lifetimeSeconds", timing.traffic_seconds)
+        .with_optional_field("lifetimeKilobytes", timing.traffic_kilobytes)
 }
 
-fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
-    let (device, _, first) = plan.first();
+fn key_servers(plan: &GroupPlan<'_>, notes: &mut Notes) -> Node {
+    let (device, _, first) = plan.first_server();
     let mut priorities = Vec::new();
     for (server_device, _, server) in &plan.servers {
         let ordinal = plan
@@ -125,7 +128,7 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
         };
         if !(1..=100).contains(&priority) {
             let message = format!("priority {priority} is out of range; it must be 1 to 100");
-            notes.add(server_device.source, line, Weight::Lost, message);
+            notes.add(server_device.source, line, Severity::Lost, message);
             continue;
         }
         if priorities.iter().all(|(other, _)| *other != ordinal) {
@@ -137,12 +140,12 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
         let message = format!(
             "priorities of {unknown} more key servers are in their own configurations; import those together with this one, or set `keyServers.priorities`"
         );
-        notes.add(device.source, first.line, Weight::Hint, message);
+        notes.add(device.source, first.line, Severity::Hint, message);
     }
     let priorities = priorities.into_iter().map(|(ordinal, priority)| {
-        Node::fields()
-            .with("ordinal", i64::try_from(ordinal).unwrap_or(0))
-            .with("priority", priority)
+        Node::mapping()
+            .with_field("ordinal", i64::try_from(ordinal).unwrap_or(0))
+            .with_field("priority", priority)
     });
     let detection = device.ike.keepalive.map(|keepalive| {
         let seconds = keepalive.seconds.clamp(10, 3_600);
@@ -151,7 +154,7 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
                 "the keepalive interval of {} s becomes {seconds} s",
                 keepalive.seconds
             );
-            notes.add(device.source, keepalive.line, Weight::Changed, message);
+            notes.add(device.source, keepalive.line, Severity::Changed, message);
         }
         let mode = if keepalive.periodic {
             "Periodic"
@@ -159,38 +162,38 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
             "OnDemand"
         };
         let retry = keepalive.retry.map(|retry| retry.clamp(2, 60));
-        Node::fields()
-            .with("mode", mode)
-            .with("periodSeconds", seconds)
-            .with_some("retryPeriodSeconds", retry)
+        Node::mapping()
+            .with_field("mode", mode)
+            .with_field("periodSeconds", seconds)
+            .with_optional_field("retryPeriodSeconds", retry)
     });
-    Node::fields()
-        .with("replicas", i64::try_from(plan.addresses.len()).unwrap_or(1))
-        .with_some("priorities", Node::list(priorities).unless_empty())
-        .with_some("deadPeerDetection", detection)
+    Node::mapping()
+        .with_field("replicas", i64::try_from(plan.addresses.len()).unwrap_or(1))
+        .with_optional_field("priorities", Node::list(priorities).non_empty())
+        .with_optional_field("deadPeerDetection", detection)
 }
 
 pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &mut Notes) -> Node {
     let multicast = multicast(device, server, notes);
     let retransmit = timing.retransmit.map(|(attempts, period)| {
-        Node::fields()
-            .with("attempts", attempts)
-            .with("periodSeconds", period)
+        Node::mapping()
+            .with_field("attempts", attempts)
+            .with_field("periodSeconds", period)
     });
     let transport = multicast.as_ref().map_or("Unicast", |_| "Multicast");
-    Node::fields()
-        .with("transport", transport)
-        .with_some("multicast", multicast)
-        .with_some("kekLifetimeSeconds", timing.kek_seconds)
-        .with_some("leadTimeSeconds", timing.lead_seconds)
-        .with_some("retransmit", retransmit)
+    Node::mapping()
+        .with_field("transport", transport)
+        .with_optional_field("multicast", multicast)
+        .with_optional_field("kekLifetimeSeconds", timing.kek_seconds)
+        .with_optional_field("leadTimeSeconds", timing.lead_seconds)
+        .with_optional_field("retransmit", retransmit)
 }
 
 /// Builds the `rekey.multicast` field, or returns `None` for unicast rekeys. IOS uses multicast
 /// unless `rekey transport unicast` is set.
 fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node> {
     let mut changed = |line, message: &str| {
-        notes.add(device.source, line, Weight::Changed, message);
+        notes.add(device.source, line, Severity::Changed, message);
         None
     };
     let (line, name) = match (&server.rekey_address, server.unicast) {
@@ -223,8 +226,8 @@ fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node
     };
     let port = entry.destination.ports.first().map(|(port, _)| *port);
     Some(
-        Node::fields()
-            .with("address", address.to_string())
-            .with_some("port", port.filter(|port| *port > 0).map(i64::from)),
+        Node::mapping()
+            .with_field("address", address.to_string())
+            .with_optional_field("port", port.filter(|port| *port > 0).map(i64::from)),
     )
 }

@@ -1,24 +1,24 @@
 //! Converts a member's crypto maps to GroupMembers.
 
-use super::Plan;
-use super::bypass::{MOST_FLOWS, bypass};
-use super::name::{self, Names};
+use super::GroupPlan;
+use super::bypass::{MAX_FLOWS, build_bypass};
+use super::name::{self, NameAllocator};
 use super::rules;
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
-use crate::import::cisco_ios::note::{Notes, Weight};
-use crate::import::cisco_ios::rule::{self, Role, Rule};
-use crate::import::cisco_ios::running::interface_name;
+use crate::import::cisco_ios::note::{Notes, Severity};
+use crate::import::cisco_ios::rule::{self, AclRole, Rule};
+use crate::import::cisco_ios::running::canonical_interface_name;
 use crate::import::yaml::Node;
 
 /// Maximum number of interfaces per member, and of flows per flow list.
-const MOST_INTERFACES: usize = 8;
+const MAX_INTERFACES: usize = 8;
 
 /// Builds one GroupMember for each group that the device joins through a crypto map on an
 /// interface.
-pub(super) fn nodes(
+pub(super) fn build_members(
     device: &Device,
-    plans: &[Plan<'_>],
-    names: &mut Names,
+    plans: &[GroupPlan<'_>],
+    names: &mut NameAllocator,
     notes: &mut Notes,
 ) -> Vec<Node> {
     let mut nodes = Vec::new();
@@ -33,7 +33,7 @@ pub(super) fn nodes(
                 "crypto map `{}` refers to no group in this configuration and is omitted",
                 map.name
             );
-            notes.add(device.source, map.line, Weight::Lost, message);
+            notes.add(device.source, map.line, Severity::Lost, message);
             continue;
         };
         if group.server.is_some() {
@@ -41,18 +41,18 @@ pub(super) fn nodes(
                 "group `{}`: a key server cannot be a member of its own group; the member is omitted",
                 group.name
             );
-            notes.add(device.source, map.line, Weight::Lost, message);
+            notes.add(device.source, map.line, Severity::Lost, message);
             continue;
         }
         if joined.contains(&group.name.as_str()) {
             continue;
         }
         joined.push(&group.name);
-        nodes.extend(member(device, group, map, plans, names, notes));
+        nodes.extend(build_member(device, group, map, plans, names, notes));
     }
     if joined.len() > 1 {
         let message = "this member belongs to several groups; their rules apply in the order in which the GroupMembers appear in its configuration";
-        notes.add(device.source, 0, Weight::Hint, message);
+        notes.add(device.source, 0, Severity::Hint, message);
     }
     for group in &device.groups {
         if group.server.is_none() && !joined.contains(&group.name.as_str()) {
@@ -60,18 +60,18 @@ pub(super) fn nodes(
                 "group `{}`: no crypto map joins it, so there is no member to import",
                 group.name
             );
-            notes.add(device.source, group.line, Weight::Lost, message);
+            notes.add(device.source, group.line, Severity::Lost, message);
         }
     }
     nodes
 }
 
-fn member(
+fn build_member(
     device: &Device,
     group: &Group,
     map: &CryptoMap,
-    plans: &[Plan<'_>],
-    names: &mut Names,
+    plans: &[GroupPlan<'_>],
+    names: &mut NameAllocator,
     notes: &mut Notes,
 ) -> Option<Node> {
     let maps: Vec<&CryptoMap> = device
@@ -84,7 +84,7 @@ fn member(
             "crypto map `{}`: a member has one access list for all its interfaces; the list of the crypto map on line {} is used",
             other.name, map.line
         );
-        notes.add(device.source, other.line, Weight::Lost, message);
+        notes.add(device.source, other.line, Severity::Lost, message);
     }
     let interfaces: Vec<&Interface> = device
         .interfaces
@@ -96,7 +96,7 @@ fn member(
             "crypto map `{}` is not applied to any interface; the member is omitted",
             map.name
         );
-        notes.add(device.source, map.line, Weight::Lost, message);
+        notes.add(device.source, map.line, Severity::Lost, message);
         return None;
     }
     let plan = plans
@@ -108,44 +108,42 @@ fn member(
                 "group `{}`: its policy is in the key servers' configurations; import these too",
                 group.name
             );
-            notes.add(device.source, group.line, Weight::Hint, message);
-            name::name(&group.name).chars().take(49).collect::<String>()
+            notes.add(device.source, group.line, Severity::Hint, message);
+            name::sanitize(&group.name)
+                .chars()
+                .take(49)
+                .collect::<String>()
         },
         |plan| plan.name.clone(),
     );
     let group_name = group_name.trim_end_matches('-');
-    let wanted = device
+    let base_name = device
         .hostname
         .clone()
         .unwrap_or_else(|| format!("{group_name}-member"));
-    let name = names.unique(&wanted, 63);
-    let beside_routers = plan.filter(|plan| plan.split.is_some());
-    let bypass = match beside_routers {
+    let name = names.allocate(&base_name, 63);
+    let router_plan = plan.filter(|plan| plan.split.is_some());
+    let bypass = match router_plan {
         Some(plan) => {
-            let own = clear_rules(device, map.list.as_ref(), false, notes);
-            bypass(plan, plans, Some(device), own, notes)
+            let local_flows = plaintext_rules(device, map.list.as_ref(), false, notes);
+            build_bypass(plan, plans, Some(device), local_flows, notes)
         }
-        None => flows(device, map.list.as_ref(), false, notes),
+        None => plaintext_flow_nodes(device, map.list.as_ref(), false, notes),
     };
-    let (failure_mode, fail_closed) = failure(
-        device,
-        map,
-        bypass.is_some(),
-        beside_routers.is_some(),
-        notes,
-    );
-    let spec = Node::fields().with("groupRef", Node::named(group_name));
+    let (failure_mode, fail_closed) =
+        failure_settings(device, map, bypass.is_some(), router_plan.is_some(), notes);
+    let spec = Node::mapping().with_field("groupRef", Node::named(group_name));
     let spec = interface_fields(spec, device, group, map, &interfaces, notes)
-        .with_some("bypass", bypass)
-        .with("failureMode", failure_mode)
-        .with_some("failClosed", fail_closed)
-        .with_some(
+        .with_optional_field("bypass", bypass)
+        .with_field("failureMode", failure_mode)
+        .with_optional_field("failClosed", fail_closed)
+        .with_optional_field(
             "keyServerOrder",
-            plan.filter(|_| beside_routers.is_none())
+            plan.filter(|_| router_plan.is_none())
                 .and_then(|plan| key_server_order(device, group, plan, notes)),
         )
-        .with_some("direction", group.passive.then_some("InboundOnly"));
-    Some(super::group::object("GroupMember", &name, spec))
+        .with_optional_field("direction", group.passive.then_some("InboundOnly"));
+    Some(super::group::build_resource("GroupMember", &name, spec))
 }
 
 /// Returns the line number and name of a member's configured registration interface.
@@ -154,8 +152,11 @@ pub(super) fn registration_interface(
     group: &Group,
     map: &CryptoMap,
 ) -> Option<(usize, String)> {
-    let of_map = || Some((map.line, device.local_addresses.get(&map.name)?.clone()));
-    group.registration_interface.clone().or_else(of_map)
+    let from_crypto_map = || Some((map.line, device.local_addresses.get(&map.name)?.clone()));
+    group
+        .registration_interface
+        .clone()
+        .or_else(from_crypto_map)
 }
 
 fn interface_fields(
@@ -166,57 +167,61 @@ fn interface_fields(
     interfaces: &[&Interface],
     notes: &mut Notes,
 ) -> Node {
-    let mut add = |line, weight, message: String| notes.add(device.source, line, weight, message);
-    if let Some(beyond) = interfaces.get(MOST_INTERFACES) {
-        let message = format!("a member has at most {MOST_INTERFACES} protected interfaces");
-        add(beyond.line, Weight::Lost, message);
+    let mut add =
+        |line, severity, message: String| notes.add(device.source, line, severity, message);
+    if let Some(excess) = interfaces.get(MAX_INTERFACES) {
+        let message = format!("a member has at most {MAX_INTERFACES} protected interfaces");
+        add(excess.line, Severity::Lost, message);
     }
-    let interfaces = interfaces.get(..MOST_INTERFACES).unwrap_or(interfaces);
-    let ours = |index: usize| format!("eth{index}");
+    let interfaces = interfaces.get(..MAX_INTERFACES).unwrap_or(interfaces);
+    let linux_name = |index: usize| format!("eth{index}");
     for (index, interface) in interfaces.iter().enumerate() {
-        let (name, here) = (&interface.name, ours(index));
+        let (name, renamed) = (&interface.name, linux_name(index));
         let message = format!(
-            "interface {name} is imported as {here}; replace that with the interface's name on the host"
+            "interface {name} is imported as {renamed}; replace that with the interface's name on the host"
         );
-        add(interface.line, Weight::Hint, message);
+        add(interface.line, Severity::Hint, message);
         if let Some((line, vrf)) = &interface.vrf {
             let message = format!(
                 "interface {name} is in VRF {vrf}: members use a single routing table; VRF-aware GET VPN is not supported"
             );
-            add(*line, Weight::Lost, message);
+            add(*line, Severity::Lost, message);
         }
         if let Some(line) = interface.tunnel_protection {
             let message = format!(
                 "interface {name} already has tunnel protection; GET VPN over DMVPN is not supported"
             );
-            add(line, Weight::Lost, message);
+            add(line, Severity::Lost, message);
         }
         if let Some((line, mtu)) = interface.mtu {
             let message = format!(
                 "MTU {mtu} is not imported: members read the MTU from the interface and size packets accordingly"
             );
-            add(line, Weight::Hint, message);
+            add(line, Severity::Hint, message);
         }
     }
     let chosen = registration_interface(device, group, map);
     let position = chosen.as_ref().and_then(|(_, name)| {
-        interfaces
-            .iter()
-            .position(|interface| interface_name(&interface.name) == interface_name(name))
+        interfaces.iter().position(|interface| {
+            canonical_interface_name(&interface.name) == canonical_interface_name(name)
+        })
     });
     if let (Some((line, name)), None) = (&chosen, position) {
         let message = format!(
             "interface {name} is not protected: members register from the address of a protected interface"
         );
-        add(*line, Weight::Changed, message);
+        add(*line, Severity::Changed, message);
     }
-    let local = (interfaces.len() > 1).then(|| ours(position.unwrap_or(0)));
-    spec.with("interfaces", Node::texts((0..interfaces.len()).map(ours)))
-        .with_some("localInterface", local)
+    let local = (interfaces.len() > 1).then(|| linux_name(position.unwrap_or(0)));
+    spec.with_field(
+        "interfaces",
+        Node::string_list((0..interfaces.len()).map(linux_name)),
+    )
+    .with_optional_field("localInterface", local)
 }
 
 /// Returns the flows that a member's ACL leaves unencrypted.
-fn clear_rules(
+fn plaintext_rules(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
@@ -229,29 +234,29 @@ fn clear_rules(
         let message = format!(
             "there is no access list `{name}` in this configuration; traffic that it exempts is encrypted after the import"
         );
-        notes.add(device.source, *line, Weight::Lost, message);
+        notes.add(device.source, *line, Severity::Lost, message);
         return Vec::new();
     };
-    let rules = rule::expand(device, list, Role::Member, notes);
-    let mut flows = rules::clear_flows(rules, fail_close, device.source, notes);
-    if let Some(beyond) = flows.get(MOST_FLOWS) {
+    let rules = rule::expand(device, list, AclRole::Member, notes);
+    let mut flows = rules::plaintext_flows(rules, fail_close, device.source, notes);
+    if let Some(excess) = flows.get(MAX_FLOWS) {
         let message = format!(
-            "a list can have at most {MOST_FLOWS} flows; flows from this line on are omitted"
+            "a list can have at most {MAX_FLOWS} flows; flows from this line on are omitted"
         );
-        notes.add(device.source, beyond.line, Weight::Lost, message);
-        flows.truncate(MOST_FLOWS);
+        notes.add(device.source, excess.line, Severity::Lost, message);
+        flows.truncate(MAX_FLOWS);
     }
     flows
 }
 
 /// Builds the YAML list of the flows that a member's ACL leaves unencrypted.
-fn flows(
+fn plaintext_flow_nodes(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
     notes: &mut Notes,
 ) -> Option<Node> {
-    let flows = clear_rules(device, list, fail_close, notes);
+    let flows = plaintext_rules(device, list, fail_close, notes);
     let (_, name) = list?;
     let name = if name.starts_with(|c: char| c.is_ascii_digit()) {
         format!("acl-{name}")
@@ -262,38 +267,38 @@ fn flows(
 }
 
 /// Returns the `failureMode` and `failClosed` fields, which apply while the member has no keys.
-fn failure(
+fn failure_settings(
     device: &Device,
     map: &CryptoMap,
     has_bypass: bool,
-    beside_routers: bool,
+    with_routers: bool,
     notes: &mut Notes,
 ) -> (&'static str, Option<Node>) {
     match device.fail_close.get(&map.name) {
         Some(fail_close) if fail_close.active => {
-            let allow = flows(device, fail_close.list.as_ref(), true, notes);
+            let allow = plaintext_flow_nodes(device, fail_close.list.as_ref(), true, notes);
             if allow.is_none() {
                 let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
-                notes.add(device.source, fail_close.line, Weight::Hint, message);
+                notes.add(device.source, fail_close.line, Severity::Hint, message);
             }
             // Without keys, IOS applies only the fail-close ACL and ignores the local ACL, so
             // exclude `bypass`.
             let local = has_bypass.then_some("Exclude");
-            let node = Node::fields()
-                .with_some("allowClear", allow)
-                .with_some("localBypass", local)
-                .unless_empty();
+            let node = Node::mapping()
+                .with_optional_field("allowClear", allow)
+                .with_optional_field("localBypass", local)
+                .non_empty();
             ("FailClosed", node)
         }
-        _ if beside_routers => {
+        _ if with_routers => {
             let message = "no fail-close: it is enabled on the router, which would otherwise send plaintext while it switches key servers; a gateway that replaces the router drops everything but `bypass` while it has no keys";
-            notes.add(device.source, map.line, Weight::Changed, message);
+            notes.add(device.source, map.line, Severity::Changed, message);
             ("FailClosed", None)
         }
         other => {
             let line = other.map_or(map.line, |fail_close| fail_close.line);
             let message = "no fail-close: traffic is sent unencrypted until the first registration, as on IOS; `failureMode: FailClosed` blocks it";
-            notes.add(device.source, line, Weight::Hint, message);
+            notes.add(device.source, line, Severity::Hint, message);
             ("FailOpen", None)
         }
     }
@@ -303,7 +308,7 @@ fn failure(
 fn key_server_order(
     device: &Device,
     group: &Group,
-    plan: &Plan<'_>,
+    plan: &GroupPlan<'_>,
     notes: &mut Notes,
 ) -> Option<Node> {
     let mut order: Vec<i64> = Vec::new();
@@ -314,10 +319,10 @@ fn key_server_order(
             Some(_) => {}
             None => {
                 let message = format!("{address} is not a key server of group `{}`", plan.name);
-                notes.add(device.source, *line, Weight::Lost, message);
+                notes.add(device.source, *line, Severity::Lost, message);
             }
         }
     }
-    let usual = (0..).zip(&order).all(|(index, ordinal)| *ordinal == index);
-    (!usual).then(|| Node::list(order.into_iter().map(Node::Number)))
+    let is_default_order = (0..).zip(&order).all(|(index, ordinal)| *ordinal == index);
+    (!is_default_order).then(|| Node::list(order.into_iter().map(Node::Number)))
 }

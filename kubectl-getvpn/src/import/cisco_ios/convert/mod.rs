@@ -19,12 +19,12 @@ use operator_core::{namespace, policy};
 
 use super::Import;
 use super::device::{Device, Group, GroupIdentity, Server};
-use super::note::{Note, Notes, Weight};
+use super::note::{Note, Notes, Severity};
 use crate::import::yaml::Node;
-use name::Names;
+use name::NameAllocator;
 
 /// The conversion plan for a group with at least one key server configuration in the input.
-struct Plan<'a> {
+struct GroupPlan<'a> {
     /// Name of the GetVpnGroup.
     name: String,
     identity: GroupIdentity,
@@ -33,38 +33,38 @@ struct Plan<'a> {
     /// Key server addresses by ordinal; `None` if unknown.
     addresses: Vec<Option<IpAddr>>,
     /// The group's ACLs in a form that GDOI can express. Set only if routers will join the group.
-    split: Option<routers::Split>,
+    split: Option<routers::SplitPolicy>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> GroupPlan<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
-    fn first(&self) -> (&'a Device, &'a Group, &'a Server) {
+    fn first_server(&self) -> (&'a Device, &'a Group, &'a Server) {
         // A plan is always created with one key server, so the index is valid.
         self.servers[0]
     }
 }
 
-pub(super) fn objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
-    let plans = plans(devices, notes);
+pub(super) fn build_objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
+    let plans = build_plans(devices, notes);
     let mut objects = Vec::new();
     let mut associations = Vec::new();
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     for plan in &plans {
-        objects.push(group::node(plan, devices, notes));
-        associations.extend(association::nodes(plan, &mut names, notes));
+        objects.push(group::build_group(plan, devices, notes));
+        associations.extend(association::build_associations(plan, &mut names, notes));
     }
     objects.append(&mut associations);
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     for device in devices {
-        objects.extend(member::nodes(device, &plans, &mut names, notes));
+        objects.extend(member::build_members(device, &plans, &mut names, notes));
     }
     objects
 }
 
 /// Builds one plan per group identity, collecting all of that group's key servers.
-fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
-    let mut plans: Vec<Plan<'a>> = Vec::new();
-    let mut names = Names::default();
+fn build_plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<GroupPlan<'a>> {
+    let mut plans: Vec<GroupPlan<'a>> = Vec::new();
+    let mut names = NameAllocator::default();
     for device in devices {
         for group in &device.groups {
             let Some(server) = &group.server else {
@@ -75,7 +75,7 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
                     "group `{}` has no `identity`; it is not imported",
                     group.name
                 );
-                notes.add(device.source, group.line, Weight::Lost, message);
+                notes.add(device.source, group.line, Severity::Lost, message);
                 continue;
             };
             match plans.iter_mut().find(|plan| plan.identity == identity) {
@@ -84,11 +84,11 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
                         "group `{}`: another key server of `{}`; the policy is taken from the first key server",
                         group.name, plan.name
                     );
-                    notes.add(device.source, group.line, Weight::Hint, message);
+                    notes.add(device.source, group.line, Severity::Hint, message);
                     plan.servers.push((device, group, server));
                 }
-                None => plans.push(Plan {
-                    name: names.unique(&group.name, 49),
+                None => plans.push(GroupPlan {
+                    name: names.allocate(&group.name, 49),
                     identity,
                     servers: vec![(device, group, server)],
                     addresses: Vec::new(),
@@ -98,54 +98,54 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
         }
     }
     for plan in &mut plans {
-        plan.addresses = group::addresses(plan, notes);
+        plan.addresses = group::key_server_addresses(plan, notes);
     }
     plans
 }
 
 /// Runs the operator's validation on the generated resources, and returns its rejections and
 /// warnings as notes.
-pub(super) fn judged(import: &Import) -> Vec<Note> {
-    let note = |weight, message: String| Note {
+pub(super) fn validate_output(import: &Import) -> Vec<Note> {
+    let note = |severity, message: String| Note {
         source: "result".to_owned(),
         line: 0,
-        weight,
+        severity,
         message,
     };
     if import.is_empty() {
         return Vec::new();
     }
-    let manifests = match crds::load("result", &import.yaml()) {
+    let manifests = match crds::load("result", &import.to_yaml()) {
         Ok(manifests) => manifests,
-        Err(errors) => return vec![note(Weight::Lost, errors.to_string())],
+        Err(errors) => return vec![note(Severity::Lost, errors.to_string())],
     };
-    let judgement = namespace::validate(
+    let validation = namespace::validate(
         &manifests.groups,
         &manifests.security_associations,
         &manifests.members,
     );
-    let mut notes: Vec<Note> = judgement
+    let mut notes: Vec<Note> = validation
         .rejections()
         // A missing group is not an error, because its key server configuration may be imported
         // separately.
         .filter(|rejection| rejection.reason != Reason::GroupNotFound)
         .map(|rejection| {
             note(
-                Weight::Lost,
+                Severity::Lost,
                 format!("the operator would reject {rejection}"),
             )
         })
         .collect();
-    for judged in &judgement.groups {
-        let Ok(validated) = &judged.outcome else {
+    for result in &validation.groups {
+        let Ok(validated) = &result.outcome else {
             continue;
         };
         for (name, warning) in &validated.warnings {
             let message = format!("SecurityAssociation `{name}`: {warning}");
-            notes.push(note(Weight::Hint, message));
+            notes.push(note(Severity::Hint, message));
         }
         if let Err(error) = policy::build(validated) {
-            notes.push(note(Weight::Lost, error.to_string()));
+            notes.push(note(Severity::Lost, error.to_string()));
         }
     }
     notes

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 /// Allocator that tracks the names already in use.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct NameAllocator {
     used: BTreeSet<String>,
 }
 
-impl Names {
+impl NameAllocator {
     /// Returns an unused name derived from `desired`. The name starts with a letter, contains only
     /// lower-case letters, digits and `-`, and has at most `max_len` characters.
-    pub(super) fn unique(&mut self, wanted: &str, longest: usize) -> String {
-        let base = name(wanted);
-        let mut candidate = shortened(&base, longest);
+    pub(super) fn allocate(&mut self, desired: &str, max_len: usize) -> String {
+        let base = sanitize(desired);
+        let mut candidate = truncate(&base, max_len);
         let mut number = 2_u32;
         while !self.used.insert(candidate.clone()) {
             let suffix = format!("-{number}");
-            let room = longest.saturating_sub(suffix.len());
-            candidate = format!("{}{suffix}", shortened(&base, room));
+            let max_base_len = max_len.saturating_sub(suffix.len());
+            candidate = format!("{}{suffix}", truncate(&base, max_base_len));
             number = number.saturating_add(1);
         }
         candidate
@@ -27,7 +27,7 @@ impl Names {
 
 /// Converts `text` to a name that starts with a letter and contains only lower-case letters, digits
 /// and `-`.
-pub(super) fn name(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     let mut name = String::new();
     for c in text.chars() {
         if c.is_ascii_alphanumeric() {
@@ -46,9 +46,9 @@ pub(super) fn name(text: &str) -> String {
     }
 }
 
-fn shortened(name: &str, longest: usize) -> String {
-    let cut: String = name.chars().take(longest).collect();
-    cut.trim_end_matches('-').to_owned()
+fn truncate(name: &str, max_len: usize) -> String {
+    let prefix: String = name.chars().take(max_len).collect();
+    prefix.trim_end_matches('-').to_owned()
 }
 
 #[cfg(test)]
@@ -56,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_kubernetes_and_stay_apart() {
-        let mut names = Names::default();
-        assert_eq!(names.unique("GDOI_Group 1", 49), "gdoi-group-1");
-        assert_eq!(names.unique("gdoi-group-1", 49), "gdoi-group-1-2");
-        assert_eq!(names.unique("101", 49), "g-101");
-        assert_eq!(names.unique("***", 49), "imported");
-        assert_eq!(names.unique(&"x".repeat(80), 49).len(), 49);
-        assert_eq!(names.unique(&"x".repeat(80), 49).len(), 49);
+    fn names_are_valid_and_unique() {
+        let mut names = NameAllocator::default();
+        assert_eq!(names.allocate("GDOI_Group 1", 49), "gdoi-group-1");
+        assert_eq!(names.allocate("gdoi-group-1", 49), "gdoi-group-1-2");
+        assert_eq!(names.allocate("101", 49), "g-101");
+        assert_eq!(names.allocate("***", 49), "imported");
+        assert_eq!(names.allocate(&"x".repeat(80), 49).len(), 49);
+        assert_eq!(names.allocate(&"x".repeat(80), 49).len(), 49);
     }
 }

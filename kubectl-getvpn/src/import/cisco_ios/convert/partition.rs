@@ -9,37 +9,37 @@ use crate::import::cisco_ios::rule::Rule;
 
 /// Maximum number of rules per SecurityAssociation, reserving one for the rule that exempts
 /// multicast rekeys.
-const MOST_RULES: usize = crds::policy::MOST_RULES - 1;
+const MAX_RULES: usize = crds::policy::MAX_RULES - 1;
 /// An experimental protocol number (RFC 3692), which ACLs are not expected to use.
 const UNUSED_PROTOCOL: u8 = 253;
 
 /// A group's remaining capacity for permit rules, SAs and policy entries.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct RuleBudget {
     permits: usize,
     associations: usize,
     entries: usize,
 }
 
-impl Room {
+impl RuleBudget {
     /// Returns the full budget of an empty group.
-    pub(super) const fn of_a_group() -> Self {
+    pub(super) const fn for_group() -> Self {
         Self {
-            permits: operator_core::group::MOST_PERMITS,
-            associations: operator_core::group::MOST_SECURITY_ASSOCIATIONS,
+            permits: operator_core::group::MAX_PERMITS,
+            associations: operator_core::group::MAX_SECURITY_ASSOCIATIONS,
             // Reserve one entry for the multicast rekey exemption.
-            entries: crds::policy::MOST_ENTRIES - 1,
+            entries: crds::policy::MAX_ENTRIES - 1,
         }
     }
 
     /// Deducts `rule` from the budget. Returns `None` if the rule does not fit.
-    fn take(&mut self, rule: &GroupRule) -> Option<()> {
+    fn reserve(&mut self, rule: &GroupRule) -> Option<()> {
         let ranges = |ports: &[(u16, u16)]| ports.len().max(1);
         let pairs = ranges(&rule.rule.source_ports) * ranges(&rule.rule.destination_ports);
-        let entries = self.entries.checked_sub(pairs * rule.size())?;
+        let entries = self.entries.checked_sub(pairs * rule.expanded_count())?;
         if rule.rule.permit {
             let permits = self.permits.checked_sub(1)?;
-            let associations = self.associations.checked_sub(2 * rule.size())?;
+            let associations = self.associations.checked_sub(2 * rule.expanded_count())?;
             (self.permits, self.associations) = (permits, associations);
         }
         self.entries = entries;
@@ -52,64 +52,64 @@ impl Room {
 ///
 /// Every batch needs a permit rule. A deny-only batch gets a narrow filler rule for packets that
 /// another permit entry encrypts anyway.
-pub(super) fn portions(
+pub(super) fn split_into_batches(
     rules: Vec<GroupRule>,
-    room: &mut Room,
+    budget: &mut RuleBudget,
 ) -> (Vec<Vec<GroupRule>>, Vec<usize>) {
-    let mut portions: Vec<Vec<GroupRule>> = Vec::new();
-    let mut portion: Vec<GroupRule> = Vec::new();
+    let mut batches: Vec<Vec<GroupRule>> = Vec::new();
+    let mut batch: Vec<GroupRule> = Vec::new();
     let mut size: usize = 0;
-    let mut left_out = Vec::new();
+    let mut omitted_lines = Vec::new();
     let all: Vec<Rule> = rules.iter().map(|it| it.rule.clone()).collect();
-    let permits = |portion: &[GroupRule]| portion.iter().any(|it| it.rule.permit);
+    let has_permit = |batch: &[GroupRule]| batch.iter().any(|it| it.rule.permit);
     for rule in rules {
-        let reserved = usize::from(!rule.rule.permit && !permits(&portion));
-        if size + rule.size() + reserved > MOST_RULES {
+        let reserved = usize::from(!rule.rule.permit && !has_permit(&batch));
+        if size + rule.expanded_count() + reserved > MAX_RULES {
             size = 0;
-            portions.push(std::mem::take(&mut portion));
+            batches.push(std::mem::take(&mut batch));
         }
-        if room.take(&rule).is_none() {
-            left_out.push(rule.rule.line);
-            left_out.extend(rule.rule.joined);
+        if budget.reserve(&rule).is_none() {
+            omitted_lines.push(rule.rule.line);
+            omitted_lines.extend(rule.rule.merged_lines);
             continue;
         }
-        size += rule.size();
-        portion.push(rule);
+        size += rule.expanded_count();
+        batch.push(rule);
     }
-    portions.push(portion);
-    let any_permit = portions.iter().any(|portion| permits(portion));
-    for portion in &mut portions {
-        if permits(portion) || portion.is_empty() {
+    batches.push(batch);
+    let any_permit = batches.iter().any(|batch| has_permit(batch));
+    for batch in &mut batches {
+        if has_permit(batch) || batch.is_empty() {
             continue;
         }
-        let more = any_permit.then(|| few_packets(&all)).flatten();
-        match more.filter(|rule| room.take(rule).is_some()) {
-            Some(rule) => portion.push(rule),
+        let filler = any_permit.then(|| filler_permit(&all)).flatten();
+        match filler.filter(|rule| budget.reserve(rule).is_some()) {
+            Some(rule) => batch.push(rule),
             None => {
-                left_out.extend(portion.iter().map(|it| it.rule.line));
-                portion.clear();
+                omitted_lines.extend(batch.iter().map(|it| it.rule.line));
+                batch.clear();
             }
         }
     }
-    portions.retain(|portion| !portion.is_empty());
-    left_out.sort_unstable();
-    left_out.dedup();
-    (portions, left_out)
+    batches.retain(|batch| !batch.is_empty());
+    omitted_lines.sort_unstable();
+    omitted_lines.dedup();
+    (batches, omitted_lines)
 }
 
 /// Finds a host-to-host permit rule whose packets are permitted by some entry and denied by none.
-fn few_packets(all: &[Rule]) -> Option<GroupRule> {
+fn filler_permit(all: &[Rule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
         let text = format!(
             "a subset of `{}`, because each SecurityAssociation needs a permit rule",
             permit.text
         );
-        hosts(permit.source)
+        sample_hosts(permit.source)
             .flat_map(|source| {
                 let same = permit.destination.contains(&source).then_some(source);
                 same.into_iter()
-                    .chain(hosts(permit.destination))
+                    .chain(sample_hosts(permit.destination))
                     .map(move |destination| (source, destination))
             })
             .map(|(source, destination)| Rule {
@@ -120,12 +120,12 @@ fn few_packets(all: &[Rule]) -> Option<GroupRule> {
                 ..permit.clone()
             })
             .find(|rule| !denies.iter().any(|deny| deny.overlaps(rule)))
-            .map(GroupRule::alone)
+            .map(GroupRule::unmirrored)
     })
 }
 
 /// Returns up to 12 host addresses in `net`, starting with its last address.
-fn hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
+fn sample_hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
     let last = IpNet::from(net.broadcast());
     let halves = (net.prefix_len()..net.max_prefix_len())
         .filter_map(move |length| net.subnets(length.saturating_add(1)).ok()?.next())
@@ -135,47 +135,47 @@ fn hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
 
 /// Reduces the number of rules by aggregating adjacent prefixes within each run of entries with the
 /// same action.
-pub(super) fn summarised(rules: Vec<Rule>) -> Vec<Rule> {
+pub(super) fn aggregate_rules(rules: Vec<Rule>) -> Vec<Rule> {
     rules
         .chunk_by(|one, other| one.permit == other.permit)
         .flat_map(|run| {
-            let by_source = joined(run, |rule| &mut rule.source);
-            joined(&by_source, |rule| &mut rule.destination)
+            let by_source = merge_prefixes(run, |rule| &mut rule.source);
+            merge_prefixes(&by_source, |rule| &mut rule.destination)
         })
         .collect()
 }
 
 /// Merges rules that differ only in the prefix (source or destination) selected by `side`.
-fn joined(rules: &[Rule], end: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
+fn merge_prefixes(rules: &[Rule], side: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
     /// The index of the first rule in a mergeable set, and each rule with its differing prefix.
-    type Group<'a> = (usize, Vec<(IpNet, &'a Rule)>);
-    let mut groups: BTreeMap<String, Group<'_>> = BTreeMap::new();
+    type MergeSet<'a> = (usize, Vec<(IpNet, &'a Rule)>);
+    let mut groups: BTreeMap<String, MergeSet<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {
         let mut rest = rule.clone();
-        let net = std::mem::take(end(&mut rest));
+        let net = std::mem::take(side(&mut rest));
         let ports = (&rest.source_ports, &rest.destination_ports);
         let key = format!(
             "{:?}",
             (rest.protocol, rest.source, rest.destination, ports)
         );
-        let (_, same) = groups.entry(key).or_insert_with(|| (index, Vec::new()));
-        same.push((net, rule));
+        let (_, members) = groups.entry(key).or_insert_with(|| (index, Vec::new()));
+        members.push((net, rule));
     }
     let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by_key(|(index, _)| *index);
     let mut all = Vec::new();
-    for (_, same) in groups {
-        let nets: Vec<IpNet> = same.iter().map(|(net, _)| *net).collect();
-        for whole in IpNet::aggregate(&nets) {
-            let mut parts = same.iter().filter(|(net, _)| whole.contains(net));
+    for (_, members) in groups {
+        let nets: Vec<IpNet> = members.iter().map(|(net, _)| *net).collect();
+        for aggregate in IpNet::aggregate(&nets) {
+            let mut parts = members.iter().filter(|(net, _)| aggregate.contains(net));
             let Some((_, first)) = parts.next() else {
                 continue;
             };
             let mut rule = Rule::clone(first);
-            *end(&mut rule) = whole;
+            *side(&mut rule) = aggregate;
             for (_, part) in parts {
-                rule.joined.push(part.line);
-                rule.joined.extend(&part.joined);
+                rule.merged_lines.push(part.line);
+                rule.merged_lines.extend(&part.merged_lines);
             }
             all.push(rule);
         }

@@ -1,50 +1,57 @@
 //! Converts IKE policies to registration proposals and lifetimes.
 
 use crate::import::cisco_ios::device::Device;
-use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
 /// Minimum and maximum registration SA lifetime in seconds. The one-minute minimum also applies to
 /// a single key server.
-const SECONDS: (i64, i64) = (60, 86_400);
-const DEFAULT_KEY_SERVER: i64 = 86_400;
-const DEFAULT_MEMBER: i64 = 3_600;
-const MOST_PROPOSALS: usize = 8;
+const LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
+const DEFAULT_KEY_SERVER_LIFETIME_SECONDS: i64 = 86_400;
+const DEFAULT_MEMBER_LIFETIME_SECONDS: i64 = 3_600;
+const MAX_PROPOSALS: usize = 8;
 
 /// Builds the `registration` field, or returns `None` if all its settings are defaults.
-pub(super) fn node(
+pub(super) fn build_registration(
     device: &Device,
     members: &[&Device],
-    several: bool,
+    redundant: bool,
     notes: &mut Notes,
 ) -> Option<Node> {
-    let proposals = proposals(device, notes);
+    let proposals = convert_proposals(device, notes);
     let lifetime = |device: &Device| {
         let mut policies = device.ike.policies.iter();
-        policies.find_map(|it| Some((it.line, it.lifetime?.clamp(SECONDS.0, SECONDS.1))))
+        policies.find_map(|it| {
+            Some((
+                it.line,
+                it.lifetime?
+                    .clamp(LIFETIME_RANGE_SECONDS.0, LIFETIME_RANGE_SECONDS.1),
+            ))
+        })
     };
-    let (line, key_server) = lifetime(device).unwrap_or((0, DEFAULT_KEY_SERVER));
-    let of_members = members.iter().find_map(|member| lifetime(member));
-    let mut member = of_members.map_or(DEFAULT_MEMBER, |(_, seconds)| seconds);
-    if several && member > key_server {
+    let (line, key_server) = lifetime(device).unwrap_or((0, DEFAULT_KEY_SERVER_LIFETIME_SECONDS));
+    let member_lifetime = members.iter().find_map(|member| lifetime(member));
+    let mut member =
+        member_lifetime.map_or(DEFAULT_MEMBER_LIFETIME_SECONDS, |(_, seconds)| seconds);
+    if redundant && member > key_server {
         let message = format!(
             "the members' registration SA lifetime is reduced to {key_server} s, because it must not exceed the key servers' lifetime"
         );
-        notes.add(device.source, line, Weight::Changed, message);
+        notes.add(device.source, line, Severity::Changed, message);
         member = key_server;
     }
-    let key_server = (key_server != DEFAULT_KEY_SERVER).then_some(key_server);
-    let member = (member != DEFAULT_MEMBER).then_some(member);
-    Node::fields()
-        .with_some("proposals", Node::list(proposals).unless_empty())
-        .with_some("keyServerLifetimeSeconds", key_server)
-        .with_some("memberLifetimeSeconds", member)
-        .unless_empty()
+    let key_server = (key_server != DEFAULT_KEY_SERVER_LIFETIME_SECONDS).then_some(key_server);
+    let member = (member != DEFAULT_MEMBER_LIFETIME_SECONDS).then_some(member);
+    Node::mapping()
+        .with_optional_field("proposals", Node::list(proposals).non_empty())
+        .with_optional_field("keyServerLifetimeSeconds", key_server)
+        .with_optional_field("memberLifetimeSeconds", member)
+        .non_empty()
 }
 
 /// Converts the IKE policies that have a supported equivalent. If none has, the stronger default
 /// proposals apply.
-fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
+fn convert_proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
     let mut proposals: Vec<(&'static str, &'static str)> = Vec::new();
     for policy in &device.ike.policies {
         let group = match policy.group {
@@ -56,24 +63,25 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
                 let message = format!(
                     "Diffie-Hellman group {group} is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384"
                 );
-                notes.add(device.source, policy.line, Weight::Changed, message);
+                notes.add(device.source, policy.line, Severity::Changed, message);
                 continue;
             }
         };
-        let mut changed = |message| notes.add(device.source, policy.line, Weight::Changed, message);
-        let was = policy.encryption.as_deref().unwrap_or("des");
-        if was != "aes-gcm-256" {
+        let mut changed =
+            |message| notes.add(device.source, policy.line, Severity::Changed, message);
+        let original = policy.encryption.as_deref().unwrap_or("des");
+        if original != "aes-gcm-256" {
             changed(format!(
-                "`encryption {was}`: registration is encrypted with AES-256-GCM"
+                "`encryption {original}`: registration is encrypted with AES-256-GCM"
             ));
         }
         let prf = match policy.hash.as_deref().unwrap_or("sha") {
             "sha256" => "SHA256",
             "sha384" => "SHA384",
             "sha512" => "SHA512",
-            was => {
+            original => {
                 changed(format!(
-                    "`hash {was}`: the pseudorandom function is HMAC with SHA-384"
+                    "`hash {original}`: the pseudorandom function is HMAC with SHA-384"
                 ));
                 "SHA384"
             }
@@ -84,12 +92,12 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
     }
     proposals
         .into_iter()
-        .take(MOST_PROPOSALS)
+        .take(MAX_PROPOSALS)
         .map(|(prf, group)| {
-            Node::fields()
-                .with("encryption", "AES256GCM")
-                .with("prf", prf)
-                .with("dhGroup", group)
+            Node::mapping()
+                .with_field("encryption", "AES256GCM")
+                .with_field("prf", prf)
+                .with_field("dhGroup", group)
         })
         .collect()
 }

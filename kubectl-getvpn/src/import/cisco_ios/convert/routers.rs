@@ -9,34 +9,34 @@ mod split;
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::group::MOST_KEY_SERVERS;
-use super::name::Names;
-use super::{Plan, member};
+use super::group::MAX_KEY_SERVERS;
+use super::name::NameAllocator;
+use super::{GroupPlan, member};
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::Notes;
 use crate::import::yaml::Node;
-pub use commands::Commands;
-pub(super) use split::Split;
+pub use commands::RouterScript;
+pub(super) use split::SplitPolicy;
 
 /// Addresses given on the command line because no input configuration contains them.
 #[derive(Clone, Debug, Default)]
-pub struct Addresses {
+pub struct MigrationAddresses {
     /// The new key servers, in the order in which routers try them.
     pub key_servers: Vec<Ipv4Addr>,
     /// Addresses of routers whose configurations are not in the input.
     pub routers: Vec<Ipv4Addr>,
 }
 
-impl Addresses {
+impl MigrationAddresses {
     /// Checks the number of key servers, and that all addresses are distinct unicast addresses.
     ///
     /// # Errors
     /// Returns a message that describes the problem and how to fix it.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let count = self.key_servers.len();
-        if !(1..=MOST_KEY_SERVERS).contains(&count) {
+        if !(1..=MAX_KEY_SERVERS).contains(&count) {
             return Err(format!(
-                "`--key-server` lists {count} key servers; specify 1 to {MOST_KEY_SERVERS}"
+                "`--key-server` lists {count} key servers; specify 1 to {MAX_KEY_SERVERS}"
             ));
         }
         let mut seen = std::collections::BTreeSet::new();
@@ -64,54 +64,58 @@ pub struct Router {
     /// Source addresses from which the router may register; empty if unknown.
     pub addresses: Vec<Ipv4Addr>,
     /// Commands that move the router to the new key servers.
-    pub over: Commands,
+    pub migrate: RouterScript,
     /// Commands that move the router back to the old key servers.
-    pub back: Commands,
+    pub rollback: RouterScript,
 }
 
 /// Builds the resources and the routers' commands. The result must be discarded if `notes` contains
 /// blockers afterwards.
-pub(in crate::import::cisco_ios) fn objects(
+pub(in crate::import::cisco_ios) fn build_migration(
     devices: &[Device],
-    addresses: &Addresses,
+    addresses: &MigrationAddresses,
     notes: &mut Notes,
 ) -> (Vec<Node>, Vec<Router>) {
-    let mut plans = super::plans(devices, notes);
+    let mut plans = super::build_plans(devices, notes);
     if plans.is_empty() {
         let message = "the input contains no key server configuration; add one that has `crypto gdoi group` with `identity` and `server local`";
-        notes.refuse(0, 0, message);
+        notes.add_blocker(0, 0, message);
         return Default::default();
     }
     for plan in &mut plans {
-        keep_apart(plan, addresses, notes);
-        plan.split = Some(Split::of(plan, &addresses.key_servers, notes));
+        reject_reused_addresses(plan, addresses, notes);
+        plan.split = Some(SplitPolicy::from_plan(plan, &addresses.key_servers, notes));
     }
-    let found = find::all(devices, &plans, addresses, notes);
+    let found = find::discover_routers(devices, &plans, addresses, notes);
     let mut objects: Vec<Node> = plans
         .iter()
-        .map(|plan| resources::group(plan, addresses, &found, notes))
+        .map(|plan| resources::build_group(plan, addresses, &found, notes))
         .collect();
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     for plan in &plans {
-        objects.extend(resources::associations(plan, &mut names, notes));
+        objects.extend(resources::build_associations(plan, &mut names, notes));
     }
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     for device in devices {
-        objects.extend(member::nodes(device, &plans, &mut names, notes));
+        objects.extend(member::build_members(device, &plans, &mut names, notes));
     }
     for plan in &plans {
-        let described = |it: &find::Found<'_>| it.device.is_some() && it.joins(plan);
-        if !found.iter().any(described) {
-            objects.push(resources::gateways(plan, &plans, &mut names, notes));
+        let has_config =
+            |it: &find::DiscoveredRouter<'_>| it.device.is_some() && it.is_member_of(plan);
+        if !found.iter().any(has_config) {
+            objects.push(resources::build_gateway_member(
+                plan, &plans, &mut names, notes,
+            ));
         }
     }
     let routers = found.iter().map(|found| {
-        let (over, back) = changes::of(found, &addresses.key_servers).both_ways(&found.name);
+        let (migrate, rollback) =
+            changes::for_router(found, &addresses.key_servers).to_scripts(&found.name);
         Router {
             name: found.name.clone(),
             addresses: found.addresses.clone(),
-            over,
-            back,
+            migrate,
+            rollback,
         }
     });
     (objects, routers.collect())
@@ -119,14 +123,18 @@ pub(in crate::import::cisco_ios) fn objects(
 
 /// Rejects new key servers that reuse an old key server's address. A router stores one pre-shared
 /// key per address, so the new key would overwrite the key needed for rollback.
-fn keep_apart(plan: &Plan<'_>, addresses: &Addresses, notes: &mut Notes) {
-    let (device, _, server) = plan.first();
+fn reject_reused_addresses(
+    plan: &GroupPlan<'_>,
+    addresses: &MigrationAddresses,
+    notes: &mut Notes,
+) {
+    let (device, _, server) = plan.first_server();
     for address in &addresses.key_servers {
         if plan.addresses.contains(&Some(IpAddr::V4(*address))) {
             let message = format!(
                 "{address} is an old key server, which must keep running to allow a rollback; give the new key servers other addresses"
             );
-            notes.refuse(device.source, server.line, message);
+            notes.add_blocker(device.source, server.line, message);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Converts key server ACLs to group rules, and member ACLs to plaintext flows.
 
 use ipnet::IpNet;
-use operator_core::flow::port_words;
+use operator_core::flow::format_port_ranges;
 
-use super::name::Names;
-use crate::import::cisco_ios::note::{Notes, Weight};
+use super::name::NameAllocator;
+use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::cisco_ios::port::{TCP, UDP};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
@@ -18,27 +18,27 @@ pub(super) struct GroupRule {
 
 impl GroupRule {
     /// Wraps a rule without adding its reverse direction.
-    pub(super) fn alone(rule: Rule) -> Self {
-        let one_way = rule.has_way_back();
+    pub(super) fn unmirrored(rule: Rule) -> Self {
+        let one_way = rule.needs_mirror();
         Self { rule, one_way }
     }
 
     /// Returns the number of policy rules that this rule expands to, including its mirror.
-    pub(super) fn size(&self) -> usize {
-        1 + usize::from(!self.one_way && self.rule.has_way_back())
+    pub(super) fn expanded_count(&self) -> usize {
+        1 + usize::from(!self.one_way && self.rule.needs_mirror())
     }
 }
 
 /// Merges adjacent rules that mirror each other. Adds a note for each rule that has no mirror.
-pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
+pub(super) fn merge_mirrored(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
-    let mut joined: Vec<GroupRule> = Vec::new();
+    let mut merged: Vec<GroupRule> = Vec::new();
     for rule in rules {
-        if !rule.has_way_back() {
-            joined.push(GroupRule::alone(rule));
+        if !rule.needs_mirror() {
+            merged.push(GroupRule::unmirrored(rule));
             continue;
         }
-        if let Some(last) = joined.last_mut()
+        if let Some(last) = merged.last_mut()
             && last.one_way
             && rule.is_mirror_of(&last.rule)
         {
@@ -50,56 +50,56 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
                 "`{}`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions",
                 rule.text
             );
-            notes.add(source, rule.line, Weight::Hint, message);
+            notes.add(source, rule.line, Severity::Hint, message);
         }
-        joined.push(GroupRule::alone(rule));
+        merged.push(GroupRule::unmirrored(rule));
     }
-    joined
+    merged
 }
 
 /// Returns the flows that a member's ACL leaves unencrypted. On IOS, `deny` allows plaintext and
 /// `permit` blocks it. A flow that overlaps an earlier `permit` is omitted.
-pub(super) fn clear_flows(
+pub(super) fn plaintext_flows(
     rules: Vec<Rule>,
     fail_close: bool,
     source: usize,
     notes: &mut Notes,
 ) -> Vec<Rule> {
-    let mut held_back: Vec<Rule> = Vec::new();
+    let mut blocked: Vec<Rule> = Vec::new();
     let mut flows: Vec<Rule> = Vec::new();
     for rule in rules {
         let text = &rule.text;
         if rule.permit {
-            let (weight, why) = if fail_close {
+            let (severity, reason) = if fail_close {
                 (
-                    Weight::Hint,
+                    Severity::Hint,
                     "not needed: a member without keys blocks all traffic that no flow allows",
                 )
             } else {
                 (
-                    Weight::Lost,
+                    Severity::Lost,
                     "IOS drops traffic that a member's local access list permits; getvpn applies the group's rules instead",
                 )
             };
-            notes.add(source, rule.line, weight, format!("`{text}`: {why}"));
-            held_back.push(rule);
+            notes.add(source, rule.line, severity, format!("`{text}`: {reason}"));
+            blocked.push(rule);
             continue;
         }
-        let known = flows.iter().any(|flow| flow.fits_same(&rule));
-        let hider = held_back.iter().find(|earlier| earlier.overlaps(&rule));
-        match hider {
+        let duplicate = flows.iter().any(|flow| flow.matches_same_packets(&rule));
+        let shadowing = blocked.iter().find(|earlier| earlier.overlaps(&rule));
+        match shadowing {
             Some(earlier) if !earlier.widened && earlier.covers(&rule) => {
                 let message = format!("`{text}`: never matches, `{}` comes first", earlier.text);
-                notes.add(source, rule.line, Weight::Hint, message);
+                notes.add(source, rule.line, Severity::Hint, message);
             }
             Some(earlier) => {
                 let message = format!(
                     "`{text}`: the earlier entry `{}` blocks part of this traffic, which flows cannot express; the entry is omitted so that no additional traffic is unencrypted",
                     earlier.text
                 );
-                notes.add(source, rule.line, Weight::Lost, message);
+                notes.add(source, rule.line, Severity::Lost, message);
             }
-            None if known => {}
+            None if duplicate => {}
             None => flows.push(rule),
         }
     }
@@ -108,20 +108,20 @@ pub(super) fn clear_flows(
 
 /// Adds the selector fields that rules and flows share. `any` is written as a `/0` prefix, because
 /// it applies to one IP version only.
-fn common(node: Node, rule: &Rule) -> Node {
+fn with_selector_fields(node: Node, rule: &Rule) -> Node {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
-    let (word, number) = protocol(rule.protocol, ipv6);
-    let ports = |ranges: &[(u16, u16)]| Node::texts(port_words(ranges)).unless_empty();
-    node.with_some("protocol", word)
-        .with_some("protocolNumber", number.map(i64::from))
-        .with("source", rule.source.to_string())
-        .with("destination", rule.destination.to_string())
-        .with_some("sourcePorts", ports(&rule.source_ports))
-        .with_some("destinationPorts", ports(&rule.destination_ports))
+    let (word, number) = protocol_fields(rule.protocol, ipv6);
+    let ports = |ranges: &[(u16, u16)]| Node::string_list(format_port_ranges(ranges)).non_empty();
+    node.with_optional_field("protocol", word)
+        .with_optional_field("protocolNumber", number.map(i64::from))
+        .with_field("source", rule.source.to_string())
+        .with_field("destination", rule.destination.to_string())
+        .with_optional_field("sourcePorts", ports(&rule.source_ports))
+        .with_optional_field("destinationPorts", ports(&rule.destination_ports))
 }
 
 /// Returns the `protocol` name, or the `protocolNumber` if the protocol has no name.
-fn protocol(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Option<u8>) {
+fn protocol_fields(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Option<u8>) {
     match number {
         None => (None, None),
         Some(1) if !ipv6 => (Some("ICMP"), None),
@@ -140,31 +140,31 @@ fn comment(rule: &Rule) -> String {
 }
 
 /// Builds a unique rule name from the ACL name and the entry's sequence number.
-fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut Names) -> String {
-    let own = rule.sequence.and_then(|it| usize::try_from(it).ok());
-    let number = own.unwrap_or(index.saturating_add(1).saturating_mul(10));
+fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut NameAllocator) -> String {
+    let sequence = rule.sequence.and_then(|it| usize::try_from(it).ok());
+    let number = sequence.unwrap_or(index.saturating_add(1).saturating_mul(10));
     let list: String = list.chars().take(40).collect();
-    names.unique(&format!("{list}-{number}"), 63)
+    names.allocate(&format!("{list}-{number}"), 63)
 }
 
 /// Builds the `rules` list of a SecurityAssociation.
 pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Node {
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     Node::list(rules.iter().enumerate().map(|(index, it)| {
         let action = if it.rule.permit { "Permit" } else { "Deny" };
         let node = Node::named(rule_name(list, &it.rule, index, &mut names));
-        common(node.with("action", action), &it.rule)
-            .with_some("mirror", it.one_way.then_some("Disabled"))
-            .commented(comment(&it.rule))
+        with_selector_fields(node.with_field("action", action), &it.rule)
+            .with_optional_field("mirror", it.one_way.then_some("Disabled"))
+            .with_comment(comment(&it.rule))
     }))
 }
 
 /// Builds a GroupMember flow list, or returns `None` if `flows` is empty.
 pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Option<Node> {
-    let mut names = Names::default();
+    let mut names = NameAllocator::default();
     let nodes = flows.iter().enumerate().map(|(index, rule)| {
         let node = Node::named(rule_name(list, rule, index, &mut names));
-        common(node, rule).commented(comment(rule))
+        with_selector_fields(node, rule).with_comment(comment(rule))
     });
-    Node::list(nodes).unless_empty()
+    Node::list(nodes).non_empty()
 }

@@ -2,21 +2,21 @@
 //! mutually consistent.
 
 use crate::import::cisco_ios::device::{Association, Device, Lifetimes, Server};
-use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::note::{Notes, Severity};
 
 /// A setting's description for notes, and its minimum and maximum values.
 type Limits = (&'static str, i64, i64);
 
-const TRAFFIC_SECONDS: Limits = ("the traffic key lifetime", 120, 86_400);
-const KEK_SECONDS: Limits = ("the KEK lifetime", 300, 86_400);
-const KILOBYTES: Limits = ("the kilobyte lifetime", 2_560, 4_294_967_295);
-const PERIOD_SECONDS: Limits = ("the retransmission interval", 10, 60);
-const ATTEMPTS: Limits = ("the retransmission count", 0, 10);
-const SHORTEST_LEAD: i64 = 10;
+const TEK_LIFETIME_LIMITS: Limits = ("the traffic key lifetime", 120, 86_400);
+const KEK_LIFETIME_LIMITS: Limits = ("the KEK lifetime", 300, 86_400);
+const KILOBYTE_LIFETIME_LIMITS: Limits = ("the kilobyte lifetime", 2_560, 4_294_967_295);
+const RETRANSMIT_INTERVAL_LIMITS: Limits = ("the retransmission interval", 10, 60);
+const RETRANSMIT_ATTEMPT_LIMITS: Limits = ("the retransmission count", 0, 10);
+const MIN_LEAD_SECONDS: i64 = 10;
 /// Defaults that apply when the corresponding fields are unset.
-const DEFAULT_LEAD: i64 = 120;
-const DEFAULT_TRAFFIC: i64 = 3_600;
-const DEFAULT_KEK: i64 = 86_400;
+const DEFAULT_LEAD_SECONDS: i64 = 120;
+const DEFAULT_TEK_SECONDS: i64 = 3_600;
+const DEFAULT_KEK_SECONDS: i64 = 86_400;
 
 /// The converted lifetime and rekey timing settings of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,112 +42,143 @@ impl Timing {
         server: &Server,
         notes: &mut Notes,
     ) -> Self {
-        let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TRAFFIC);
-        let own = server.associations.iter();
-        let own = own.filter_map(|association| of_association(device, association, notes).0);
+        let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TEK_SECONDS);
+        let sa_lifetimes = server.associations.iter();
+        let sa_lifetimes = sa_lifetimes
+            .filter_map(|association| association_lifetimes(device, association, notes).0);
         let defaults = crds::v1alpha1::Traffic::default();
         let delays = defaults.activation_delay_seconds + defaults.deactivation_delay_seconds;
-        let left = own.fold(traffic, i64::min) - i64::from(delays);
-        if self.lead_seconds.unwrap_or(DEFAULT_LEAD) >= left {
-            self.lead_seconds = Some((left / 2).max(SHORTEST_LEAD));
+        let remaining = sa_lifetimes.fold(traffic, i64::min) - i64::from(delays);
+        if self.lead_seconds.unwrap_or(DEFAULT_LEAD_SECONDS) >= remaining {
+            self.lead_seconds = Some((remaining / 2).max(MIN_LEAD_SECONDS));
         }
         self
     }
 }
 
 /// Clamps a value to its limits, and adds a note if the value changed.
-fn limited((line, value): (usize, i64), limits: Limits, source: usize, notes: &mut Notes) -> i64 {
-    let (what, least, most) = limits;
-    let within = value.clamp(least, most);
-    if within != value {
+fn clamp_with_note(
+    (line, value): (usize, i64),
+    limits: Limits,
+    source: usize,
+    notes: &mut Notes,
+) -> i64 {
+    let (setting, min, max) = limits;
+    let clamped = value.clamp(min, max);
+    if clamped != value {
         let message =
-            format!("{what} of {value} becomes {within}; the allowed range is {least} to {most}");
-        notes.add(source, line, Weight::Changed, message);
+            format!("{setting} of {value} becomes {clamped}; the allowed range is {min} to {max}");
+        notes.add(source, line, Severity::Changed, message);
     }
-    within
+    clamped
 }
 
 /// Returns the lifetimes in seconds and kilobytes that the IPsec profile of an `sa ipsec` block
 /// sets.
-pub(super) fn of_association(
+pub(super) fn association_lifetimes(
     device: &Device,
     association: &Association,
     notes: &mut Notes,
 ) -> (Option<i64>, Option<i64>) {
     let name = association.profile.as_ref();
     let profile = name.and_then(|(_, name)| device.ipsec_profiles.get(name));
-    let written = profile.map(|it| it.lifetimes).unwrap_or_default();
-    lifetimes(written, device.source, notes)
+    let configured = profile.map(|it| it.lifetimes).unwrap_or_default();
+    clamp_lifetimes(configured, device.source, notes)
 }
 
 /// Clamps the lifetimes in seconds and kilobytes to their limits.
-fn lifetimes(written: Lifetimes, source: usize, notes: &mut Notes) -> (Option<i64>, Option<i64>) {
-    let seconds = |it| limited(it, TRAFFIC_SECONDS, source, notes);
-    let seconds = written.seconds.map(seconds);
-    let volume = written.kilobytes.map(|it| kilobytes(it, source, notes));
+fn clamp_lifetimes(
+    configured: Lifetimes,
+    source: usize,
+    notes: &mut Notes,
+) -> (Option<i64>, Option<i64>) {
+    let seconds = |it| clamp_with_note(it, TEK_LIFETIME_LIMITS, source, notes);
+    let seconds = configured.seconds.map(seconds);
+    let volume = configured
+        .kilobytes
+        .map(|it| clamp_kilobytes(it, source, notes));
     (seconds, volume)
 }
 
-fn kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Notes) -> i64 {
+fn clamp_kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Notes) -> i64 {
     match value {
-        Some(value) => limited((line, value), KILOBYTES, source, notes),
+        Some(value) => clamp_with_note((line, value), KILOBYTE_LIFETIME_LIMITS, source, notes),
         None => {
-            let (.., most) = KILOBYTES;
+            let (.., max) = KILOBYTE_LIFETIME_LIMITS;
             let message = format!(
-                "the kilobyte lifetime cannot be disabled; the maximum of {most} kilobytes is used"
+                "the kilobyte lifetime cannot be disabled; the maximum of {max} kilobytes is used"
             );
-            notes.add(source, line, Weight::Changed, message);
-            most
+            notes.add(source, line, Severity::Changed, message);
+            max
         }
     }
 }
 
 /// Derives a group's timing settings from its key server's configuration.
-pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Timing {
+pub(super) fn convert(device: &Device, server: &Server, notes: &mut Notes) -> Timing {
     let source = device.source;
-    let (traffic_seconds, traffic_kilobytes) = lifetimes(device.lifetimes, source, notes);
-    let own: Vec<Option<i64>> = server
+    let (traffic_seconds, traffic_kilobytes) = clamp_lifetimes(device.lifetimes, source, notes);
+    let sa_lifetimes: Vec<Option<i64>> = server
         .associations
         .iter()
-        .map(|association| of_association(device, association, notes).0)
+        .map(|association| association_lifetimes(device, association, notes).0)
         .collect();
     // If every SA sets its own lifetime, the unused group default must not force a longer KEK
     // lifetime.
-    let unused = traffic_seconds.is_none() && !own.is_empty() && own.iter().all(Option::is_some);
-    let longest_own = own.iter().flatten().copied().max();
-    let (kek_line, rekey_seconds) = server.rekey_lifetime.unwrap_or((server.line, DEFAULT_KEK));
-    let traffic_seconds = longest_own
-        .filter(|_| unused && rekey_seconds < DEFAULT_TRAFFIC)
+    let unused = traffic_seconds.is_none()
+        && !sa_lifetimes.is_empty()
+        && sa_lifetimes.iter().all(Option::is_some);
+    let max_sa_lifetime = sa_lifetimes.iter().flatten().copied().max();
+    let (kek_line, rekey_seconds) = server
+        .rekey_lifetime
+        .unwrap_or((server.line, DEFAULT_KEK_SECONDS));
+    let traffic_seconds = max_sa_lifetime
+        .filter(|_| unused && rekey_seconds < DEFAULT_TEK_SECONDS)
         .or(traffic_seconds);
-    let traffic = traffic_seconds.unwrap_or(DEFAULT_TRAFFIC);
-    let longest = longest_own.map_or(traffic, |longest| longest.max(traffic));
-    let mut kek = limited((kek_line, rekey_seconds), KEK_SECONDS, source, notes);
-    if kek < longest {
+    let traffic = traffic_seconds.unwrap_or(DEFAULT_TEK_SECONDS);
+    let max_lifetime = max_sa_lifetime.map_or(traffic, |max_lifetime| max_lifetime.max(traffic));
+    let mut kek = clamp_with_note(
+        (kek_line, rekey_seconds),
+        KEK_LIFETIME_LIMITS,
+        source,
+        notes,
+    );
+    if kek < max_lifetime {
         let message = format!(
-            "the KEK lifetime is {longest} s instead of {kek} s: it must not be shorter than any traffic key lifetime"
+            "the KEK lifetime is {max_lifetime} s instead of {kek} s: it must not be shorter than any traffic key lifetime"
         );
-        notes.add(source, kek_line, Weight::Changed, message);
-        kek = longest;
+        notes.add(source, kek_line, Severity::Changed, message);
+        kek = max_lifetime;
     }
     let (retransmit_line, period, number) = server.retransmit.unwrap_or((server.line, 10, 2));
-    let mut attempts = limited((retransmit_line, number), ATTEMPTS, source, notes);
-    let period = limited((retransmit_line, period), PERIOD_SECONDS, source, notes);
-    if SHORTEST_LEAD + attempts * period >= traffic {
-        let fitting = ((traffic - SHORTEST_LEAD - 1) / period).max(0);
+    let mut attempts = clamp_with_note(
+        (retransmit_line, number),
+        RETRANSMIT_ATTEMPT_LIMITS,
+        source,
+        notes,
+    );
+    let period = clamp_with_note(
+        (retransmit_line, period),
+        RETRANSMIT_INTERVAL_LIMITS,
+        source,
+        notes,
+    );
+    if MIN_LEAD_SECONDS + attempts * period >= traffic {
+        let max_attempts = ((traffic - MIN_LEAD_SECONDS - 1) / period).max(0);
         let message = format!(
-            "a rekey is retransmitted {fitting} times instead of {attempts}: retransmissions must finish within the traffic key lifetime of {traffic} s"
+            "a rekey is retransmitted {max_attempts} times instead of {attempts}: retransmissions must finish within the traffic key lifetime of {traffic} s"
         );
-        notes.add(source, retransmit_line, Weight::Changed, message);
-        attempts = fitting;
+        notes.add(source, retransmit_line, Severity::Changed, message);
+        attempts = max_attempts;
     }
-    let left = traffic - attempts * period;
-    let lead_seconds =
-        (DEFAULT_LEAD >= left).then(|| (left / 2).clamp(SHORTEST_LEAD, DEFAULT_LEAD));
+    let remaining = traffic - attempts * period;
+    let lead_seconds = (DEFAULT_LEAD_SECONDS >= remaining)
+        .then(|| (remaining / 2).clamp(MIN_LEAD_SECONDS, DEFAULT_LEAD_SECONDS));
     let changed = (attempts, period) != (2, 10);
     Timing {
         traffic_seconds,
         traffic_kilobytes,
-        kek_seconds: (kek != DEFAULT_KEK).then_some(kek),
+        kek_seconds: (kek != DEFAULT_KEK_SECONDS).then_some(kek),
         lead_seconds,
         retransmit: (server.retransmit.is_some() || changed).then_some((attempts, period)),
     }

@@ -4,9 +4,9 @@ use super::Mode;
 
 /// The command patterns of a mode. `*` matches any one word and `.` matches the end of the line.
 /// Without `.`, more words may follow.
-pub(super) type Commands = &'static [&'static str];
+pub(super) type CommandPatterns = &'static [&'static str];
 
-pub(super) const GLOBAL: Commands = &[
+pub(super) const GLOBAL: CommandPatterns = &[
     "hostname * .",
     "crypto gdoi group *",
     "crypto gdoi group ipv6 *",
@@ -36,7 +36,7 @@ pub(super) const GLOBAL: Commands = &[
     "object-group service *",
     "interface *",
 ];
-const GROUP: Commands = &[
+const GROUP: CommandPatterns = &[
     "identity number *",
     "identity address ipv4 *",
     "identity address *",
@@ -55,7 +55,7 @@ const GROUP: Commands = &[
     "client transport-encrypt-key",
     "passive .",
 ];
-const SERVER_LOCAL: Commands = &[
+const SERVER_LOCAL: CommandPatterns = &[
     "rekey transport unicast",
     "rekey transport multicast",
     "rekey address ipv4 *",
@@ -85,7 +85,7 @@ const SERVER_LOCAL: Commands = &[
     "gdoi",
     "pfs",
 ];
-const SA_IPSEC: Commands = &[
+const SA_IPSEC: CommandPatterns = &[
     "profile *",
     "match address ipv4 *",
     "match address ipv6 *",
@@ -97,7 +97,7 @@ const SA_IPSEC: Commands = &[
     "tag",
     "status",
 ];
-const REDUNDANCY: Commands = &[
+const REDUNDANCY: CommandPatterns = &[
     "local priority *",
     "peer address ipv4 *",
     "peer address ipv6 *",
@@ -105,7 +105,7 @@ const REDUNDANCY: Commands = &[
     "peer hostname *",
     "protocol",
 ];
-const ISAKMP_POLICY: Commands = &[
+const ISAKMP_POLICY: CommandPatterns = &[
     "encryption aes",
     "encryption des",
     "encryption 3des",
@@ -117,7 +117,7 @@ const ISAKMP_POLICY: Commands = &[
     "group *",
     "lifetime *",
 ];
-const IKEV2_PROFILE: Commands = &[
+const IKEV2_PROFILE: CommandPatterns = &[
     "authentication remote pre-share",
     "authentication remote rsa-sig",
     "authentication remote ecdsa-sig",
@@ -144,7 +144,7 @@ const IKEV2_PROFILE: Commands = &[
     "initial-contact",
     "description",
 ];
-const INTERFACE: Commands = &[
+const INTERFACE: CommandPatterns = &[
     "crypto map * .",
     "crypto map * redundancy",
     "ipv6 crypto map * .",
@@ -160,7 +160,7 @@ const INTERFACE: Commands = &[
 
 /// First keywords of global commands that are unrelated to GET VPN. The lines after such a command
 /// belong to unrelated modes.
-pub(super) const OTHERS: &str = "\
+pub(super) const UNRELATED_KEYWORDS: &str = "\
     aaa alias app-hosting appfw archive arp banner boot bridge call call-home card cdp cef chat-script \
     class-map clock cns config-register control-plane controller crypto device-tracking dial-peer dialer \
     diagnostic dot11 dot1x dspfarm eem enable errdisable ethernet event exception facility-alarm fhrp file \
@@ -174,13 +174,13 @@ pub(super) const OTHERS: &str = "\
     upgrade username version virtual-service virtual-template vlan voice voice-card voice-port vpdn \
     vpdn-group vrf vstack vtp vty-async webvpn x25 xconnect zone zone-pair";
 /// The subset of `UNRELATED_KEYWORDS` that is also valid in interface mode.
-pub(super) const OF_INTERFACES: &str = "\
+pub(super) const UNRELATED_INTERFACE_KEYWORDS: &str = "\
     arp bridge cdp crypto dialer dot1x ethernet frame-relay ip ipv6 isdn lldp logging mac mop mpls ntp \
     platform power ppp priority-list service snmp spanning-tree standby switch udld vrf xconnect zone";
 
 impl Mode {
     /// Returns the command patterns of this mode.
-    pub(super) fn commands(self) -> Commands {
+    pub(super) fn commands(self) -> CommandPatterns {
         match self {
             Self::Global => GLOBAL,
             Self::Group => GROUP,

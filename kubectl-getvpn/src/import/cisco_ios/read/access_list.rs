@@ -4,78 +4,82 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::Reader;
+use super::DeviceParser;
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::entry;
 use crate::import::cisco_ios::service;
 use crate::import::cisco_ios::statement::Statement;
 
-impl Reader<'_> {
+impl DeviceParser<'_> {
     /// Parses an ACL such as `ip access-list extended NAME` and its entries. Errors are stored and
     /// reported only if the ACL is used, because most configurations contain unrelated ACLs.
-    pub(super) fn access_list(&mut self, statement: &Statement) {
-        let ipv6 = statement.is(0, "ipv6");
-        let standard = statement.is(2, "standard");
+    pub(super) fn parse_access_list(&mut self, statement: &Statement) {
+        let ipv6 = statement.word_is(0, "ipv6");
+        let standard = statement.word_is(2, "standard");
         let name = statement.word(if ipv6 { 2 } else { 3 });
         let list = self.device.access_lists.entry(name.to_owned()).or_default();
-        for line in &statement.below {
+        for line in &statement.children {
             let sequence = line.parse::<u32>(0);
             let at = usize::from(sequence.is_some());
             let read = if standard {
-                entry::standard(line.line, sequence, line.rest(at))
+                entry::parse_standard(line.line, sequence, line.words_from(at))
             } else {
-                entry::extended(line.line, sequence, line.rest(at), ipv6)
+                entry::parse_extended(line.line, sequence, line.words_from(at), ipv6)
             };
             match read {
                 Ok(entry) => list.entries.push(entry),
                 Err(problem) => {
-                    let problem = format!("`{}`: {problem}", line.text());
-                    list.unread
-                        .push((line.line, line.is(at, "permit"), problem));
+                    let problem = format!("`{}`: {problem}", line.redacted_text());
+                    list.parse_errors
+                        .push((line.line, line.word_is(at, "permit"), problem));
                 }
             }
         }
     }
 
     /// Parses an `object-group service NAME` block.
-    pub(super) fn service_group(&mut self, statement: &Statement) {
+    pub(super) fn parse_service_group(&mut self, statement: &Statement) {
         let groups = &mut self.device.service_groups;
         let group = groups.entry(statement.word(2).to_owned()).or_default();
-        for line in &statement.below {
-            if line.is(0, "group-object") {
+        for line in &statement.children {
+            if line.word_is(0, "group-object") {
                 group.groups.push(line.word(1).to_owned());
-            } else if !line.is(0, "description") {
-                match service::services(&line.words) {
+            } else if !line.word_is(0, "description") {
+                match service::parse_services(&line.words) {
                     Ok(services) => group.items.extend(services),
                     Err(problem) => group
-                        .unread
-                        .push((line.line, format!("`{}`: {problem}", line.text()))),
+                        .parse_errors
+                        .push((line.line, format!("`{}`: {problem}", line.redacted_text()))),
                 }
             }
         }
     }
 
     /// Parses an `object-group network NAME` block.
-    pub(super) fn object_group(&mut self, statement: &Statement) {
-        let (groups, name) = (&mut self.device.object_groups, statement.last());
-        for line in statement.below.iter().filter(|it| !it.is(0, "description")) {
+    pub(super) fn parse_network_group(&mut self, statement: &Statement) {
+        let (groups, name) = (&mut self.device.object_groups, statement.last_word());
+        for line in statement
+            .children
+            .iter()
+            .filter(|it| !it.word_is(0, "description"))
+        {
             let group = groups.entry(name.to_owned()).or_default();
-            if line.is(0, "group-object") {
+            if line.word_is(0, "group-object") {
                 group.groups.push(line.word(1).to_owned());
-            } else if let Some(nets) = networks(line) {
+            } else if let Some(nets) = parse_networks(line) {
                 group.items.extend(nets);
             } else {
-                let problem = format!("`{}`: unrecognised entry", line.text());
-                group.unread.push((line.line, problem));
+                let problem = format!("`{}`: unrecognised entry", line.redacted_text());
+                group.parse_errors.push((line.line, problem));
             }
         }
     }
 }
 
 /// Parses one line of a network object group into prefixes.
-fn networks(line: &Statement) -> Option<Vec<IpNet>> {
+fn parse_networks(line: &Statement) -> Option<Vec<IpNet>> {
     let net = match line.word(0).to_ascii_lowercase().as_str() {
-        "range" => return address::range(line.parse(1)?, line.parse(2)?),
+        "range" => return address::range_prefixes(line.parse(1)?, line.parse(2)?),
         "host" => line.parse::<IpAddr>(1)?.into(),
         "any" => address::any(false),
         prefix if prefix.contains('/') || line.word(1).starts_with('/') => {

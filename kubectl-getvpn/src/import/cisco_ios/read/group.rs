@@ -1,43 +1,43 @@
 //! Parses `crypto gdoi group` blocks of key servers and members.
 
-use super::Reader;
+use super::DeviceParser;
 use crate::import::cisco_ios::device::{Association, Group, GroupIdentity, Replay, Server};
 use crate::import::cisco_ios::statement::Statement;
 
-const ONLY_GIKEV2: &str = "key servers use G-IKEv2 (RFC 9838) only";
+const GIKEV2_ONLY_NOTE: &str = "key servers use G-IKEv2 (RFC 9838) only";
 
-impl Reader<'_> {
+impl DeviceParser<'_> {
     /// Parses a `crypto gdoi group [ipv6] NAME` block.
-    pub(super) fn group(&mut self, statement: &Statement) {
-        let at = if statement.is(3, "ipv6") && statement.words.len() > 4 {
+    pub(super) fn parse_group(&mut self, statement: &Statement) {
+        let at = if statement.word_is(3, "ipv6") && statement.words.len() > 4 {
             4
         } else {
             3
         };
         let name = statement.word(at).to_owned();
         if name.is_empty() {
-            return self.not_understood(statement);
+            return self.note_unrecognised(statement);
         }
         let mut group = Group {
             line: statement.line,
             name,
-            command: statement.text(),
+            command: statement.redacted_text(),
             ..Group::default()
         };
-        for line in &statement.below {
-            self.group_line(&mut group, line);
+        for line in &statement.children {
+            self.parse_group_line(&mut group, line);
         }
         self.device.groups.push(group);
     }
 
-    fn group_line(&mut self, group: &mut Group, line: &Statement) {
+    fn parse_group_line(&mut self, group: &mut Group, line: &Statement) {
         let word = |index| line.word(index).to_ascii_lowercase();
         if let ("server", "address" | "hostname")
         | ("client", "protocol" | "rekey" | "transform-sets") =
             (word(0).as_str(), word(1).as_str())
         {
-            group.ties.push(line.text());
-            if self.for_routers {
+            group.client_commands.push(line.redacted_text());
+            if self.keep_routers {
                 // No note is needed, because the generated router script replaces this command.
                 return;
             }
@@ -46,52 +46,52 @@ impl Reader<'_> {
             ("identity", "number") if let Some(number) = line.parse(2) => {
                 group.identity = Some(GroupIdentity::Number(number));
             }
-            ("identity", "address") if let Ok(address) = line.last().parse() => {
+            ("identity", "address") if let Ok(address) = line.last_word().parse() => {
                 group.identity = Some(GroupIdentity::Address(address));
             }
-            ("server", "local") => group.server = Some(self.server(line)),
-            ("server", "address") if let Ok(address) = line.last().parse() => {
+            ("server", "local") => group.server = Some(self.parse_server(line)),
+            ("server", "address") if let Ok(address) = line.last_word().parse() => {
                 group.key_servers.push((line.line, address));
             }
-            ("server", "hostname") => self.lost(
+            ("server", "hostname") => self.note_lost(
                 line,
                 "key servers must be specified by IP address; members in a cluster discover them automatically",
             ),
-            ("client", "registration") if line.is(2, "interface") => {
+            ("client", "registration") if line.word_is(2, "interface") => {
                 group.registration_interface = Some((line.line, line.word(3).to_owned()));
             }
-            ("client", "protocol") => self.hint(line, "members use G-IKEv2 (RFC 9838) only"),
-            ("client", "rekey" | "transform-sets") => self.hint(
+            ("client", "protocol") => self.note_hint(line, "members use G-IKEv2 (RFC 9838) only"),
+            ("client", "rekey" | "transform-sets") => self.note_hint(
                 line,
                 "members accept all supported algorithms, all of which provide authenticated encryption",
             ),
-            ("client", "recovery-check") => self.hint(
+            ("client", "recovery-check") => self.note_hint(
                 line,
                 "members re-register automatically when they receive an unknown SPI, at most once a minute",
             ),
-            ("client", "bypass-policy") => self.hint(
+            ("client", "bypass-policy") => self.note_hint(
                 line,
                 "the member's own registration and rekey traffic always bypasses the group policy",
             ),
-            ("client", _) => self.lost(line, "getvpn members have no equivalent setting"),
+            ("client", _) => self.note_lost(line, "getvpn members have no equivalent setting"),
             ("passive", _) => group.passive = true,
             ("no", "passive") => group.passive = false,
             ("no", _) => {}
-            _ => self.not_understood(line),
+            _ => self.note_unrecognised(line),
         }
     }
 
     /// Parses a `server local` block.
-    fn server(&mut self, statement: &Statement) -> Server {
+    fn parse_server(&mut self, statement: &Statement) -> Server {
         let mut server = Server {
             line: statement.line,
             ..Server::default()
         };
-        for line in &statement.below {
+        for line in &statement.children {
             let word = |index| line.word(index).to_ascii_lowercase();
             match (word(0).as_str(), word(1).as_str()) {
-                ("rekey", _) => self.rekey(&mut server, line),
-                ("no", "rekey") if line.starts(&["no", "rekey", "transport", "unicast"]) => {
+                ("rekey", _) => self.parse_rekey(&mut server, line),
+                ("no", "rekey") if line.starts_with(&["no", "rekey", "transport", "unicast"]) => {
                     server.unicast = false;
                 }
                 ("authorization", "address") => {
@@ -101,49 +101,49 @@ impl Reader<'_> {
                     server.authorization_identity = Some(line.reference());
                 }
                 ("sa", "receive-only") => server.receive_only = true,
-                ("sa", "ipsec") => server.associations.push(self.association(line)),
-                ("address", _) => server.address = line.last().parse().ok(),
-                ("redundancy", _) => self.redundancy(&mut server, line),
-                ("registration", "interface") => self.lost(
+                ("sa", "ipsec") => server.associations.push(self.parse_association(line)),
+                ("address", _) => server.address = line.last_word().parse().ok(),
+                ("redundancy", _) => self.parse_redundancy(&mut server, line),
+                ("registration", "interface") => self.note_lost(
                     line,
                     "key servers accept registrations on every interface",
                 ),
                 ("registration", _) => {
-                    self.lost(line, "revocation lists are not fetched in this version")
+                    self.note_lost(line, "revocation lists are not fetched in this version")
                 }
-                ("identifier", _) => self.hint(
+                ("identifier", _) => self.note_hint(
                     line,
                     "Sender-IDs are allocated jointly by the key servers; their length is set by `traffic.senderIDBits`",
                 ),
-                ("gikev2" | "gdoi", _) if self.for_routers => self.hint(
+                ("gikev2" | "gdoi", _) if self.keep_routers => self.note_hint(
                     line,
                     "routers register with GDOI, gateways and VMs with G-IKEv2 (RFC 9838)",
                 ),
                 ("gikev2", profile) if !profile.is_empty() => {
                     server.ikev2_profile = Some(line.word(1).to_owned());
-                    self.hint(line, ONLY_GIKEV2);
+                    self.note_hint(line, GIKEV2_ONLY_NOTE);
                 }
-                ("gikev2" | "gdoi", _) => self.hint(line, ONLY_GIKEV2),
-                ("pfs", _) => self.hint(
+                ("gikev2" | "gdoi", _) => self.note_hint(line, GIKEV2_ONLY_NOTE),
+                ("pfs", _) => self.note_hint(
                     line,
                     "an eviction always replaces the keys so that the evicted member cannot decrypt later traffic",
                 ),
                 ("no", _) => {}
-                _ => self.not_understood(line),
+                _ => self.note_unrecognised(line),
             }
         }
         server
     }
 
-    fn rekey(&mut self, server: &mut Server, line: &Statement) {
+    fn parse_rekey(&mut self, server: &mut Server, line: &Statement) {
         match line.word(1).to_ascii_lowercase().as_str() {
-            "transport" => server.unicast = line.is(2, "unicast"),
+            "transport" => server.unicast = line.word_is(2, "unicast"),
             "address" => server.rekey_address = Some(line.reference()),
             "lifetime" => {
-                let unit = if line.is(2, "days") { 86_400 } else { 1 };
+                let unit = if line.word_is(2, "days") { 86_400 } else { 1 };
                 match line.parse::<i64>(3).and_then(|it| it.checked_mul(unit)) {
                     Some(seconds) => server.rekey_lifetime = Some((line.line, seconds)),
-                    None => self.not_understood(line),
+                    None => self.note_unrecognised(line),
                 }
             }
             "retransmit" if let Some(period) = line.parse(2) => {
@@ -151,91 +151,91 @@ impl Reader<'_> {
                 // IOS defaults to 2 retransmissions.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find("periodic").is_some() {
-                    let why = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
-                    self.changed(line, why);
+                    let reason = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
+                    self.note_changed(line, reason);
                 }
             }
             "authentication" => server.signing_key = Some(line.reference()),
-            "algorithm" if line.starts(&["rekey", "algorithm", "aes", "256"]) => {}
-            "algorithm" if self.for_routers => {
-                self.changed(line, "rekeys for routers are encrypted with AES-256-CBC");
+            "algorithm" if line.starts_with(&["rekey", "algorithm", "aes", "256"]) => {}
+            "algorithm" if self.keep_routers => {
+                self.note_changed(line, "rekeys for routers are encrypted with AES-256-CBC");
             }
-            "algorithm" => self.changed(line, "rekeys are always encrypted with AES-256-GCM"),
-            "sig-hash" if line.is(3, "sha256") => {}
-            "sig-hash" => self.changed(line, "rekeys are signed using SHA-256 (or Ed25519)"),
-            "acknowledgement" if self.for_routers => {
-                server.standard_acknowledgements = line.is(2, "interoperable");
+            "algorithm" => self.note_changed(line, "rekeys are always encrypted with AES-256-GCM"),
+            "sig-hash" if line.word_is(3, "sha256") => {}
+            "sig-hash" => self.note_changed(line, "rekeys are signed using SHA-256 (or Ed25519)"),
+            "acknowledgement" if self.keep_routers => {
+                server.standard_acknowledgements = line.word_is(2, "interoperable");
             }
             "acknowledgement" => {
-                self.hint(
+                self.note_hint(
                     line,
                     "unicast rekeys are acknowledged as specified in RFC 9838",
                 );
             }
-            _ => self.not_understood(line),
+            _ => self.note_unrecognised(line),
         }
     }
 
-    fn redundancy(&mut self, server: &mut Server, statement: &Statement) {
+    fn parse_redundancy(&mut self, server: &mut Server, statement: &Statement) {
         server.redundancy = true;
-        for line in &statement.below {
-            if line.starts(&["local", "priority"]) {
+        for line in &statement.children {
+            if line.starts_with(&["local", "priority"]) {
                 match line.parse(2) {
                     Some(priority) => server.priority = Some((line.line, priority)),
-                    None => self.not_understood(line),
+                    None => self.note_unrecognised(line),
                 }
-            } else if line.starts(&["peer", "address"]) {
-                match line.last().parse().ok() {
+            } else if line.starts_with(&["peer", "address"]) {
+                match line.last_word().parse().ok() {
                     Some(address) => server.peers.push(address),
-                    None => self.not_understood(line),
+                    None => self.note_unrecognised(line),
                 }
-            } else if line.is(0, "protocol") {
-                self.hint(
+            } else if line.word_is(0, "protocol") {
+                self.note_hint(
                     line,
                     "key servers use Raft, whose timers need no configuration",
                 );
-            } else if !line.is(0, "no") {
-                self.not_understood(line);
+            } else if !line.word_is(0, "no") {
+                self.note_unrecognised(line);
             }
         }
     }
 
     /// Parses an `sa ipsec NUMBER` block.
-    fn association(&mut self, statement: &Statement) -> Association {
+    fn parse_association(&mut self, statement: &Statement) -> Association {
         let mut association = Association {
             line: statement.line,
             number: statement.parse(2).unwrap_or(0),
             ..Association::default()
         };
-        for line in &statement.below {
-            if line.is(0, "profile") {
+        for line in &statement.children {
+            if line.word_is(0, "profile") {
                 association.profile = Some((line.line, line.word(1).to_owned()));
-            } else if line.starts(&["match", "address"]) {
+            } else if line.starts_with(&["match", "address"]) {
                 association.lists.push(line.reference());
-            } else if line.starts(&["no", "replay"]) {
+            } else if line.starts_with(&["no", "replay"]) {
                 association.replay = Some(Replay::Disabled);
-            } else if line.starts(&["replay", "counter"]) {
+            } else if line.starts_with(&["replay", "counter"]) {
                 association.replay = Some(Replay::Counter);
-                self.hint(
+                self.note_hint(
                     line,
                     "the counter-based anti-replay window has a fixed size",
                 );
-            } else if line.starts(&["replay", "time", "window-size"]) {
-                let (at, unit) = if line.is(3, "msec") {
+            } else if line.starts_with(&["replay", "time", "window-size"]) {
+                let (at, unit) = if line.word_is(3, "msec") {
                     (4, 1)
                 } else {
                     (3, 1000)
                 };
                 match line.parse::<i64>(at).and_then(|it| it.checked_mul(unit)) {
                     Some(window) => association.replay = Some(Replay::Time(window)),
-                    None => self.not_understood(line),
+                    None => self.note_unrecognised(line),
                 }
-            } else if line.is(0, "no") {
+            } else if line.word_is(0, "no") {
                 // Disabled features need no conversion.
-            } else if line.is(0, "tag") {
-                self.lost(line, "security group tags are not supported");
+            } else if line.word_is(0, "tag") {
+                self.note_lost(line, "security group tags are not supported");
             } else {
-                self.not_understood(line);
+                self.note_unrecognised(line);
             }
         }
         association

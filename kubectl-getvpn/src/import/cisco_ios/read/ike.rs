@@ -3,42 +3,42 @@
 
 use std::net::Ipv4Addr;
 
-use super::Reader;
+use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
 use crate::import::cisco_ios::statement::Statement;
 
 /// Base priority for IKEv2 proposals, which have no number. It sorts them after the numbered ISAKMP
 /// policies.
-const UNNUMBERED: u32 = 100_000;
+const UNNUMBERED_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
 /// to a whole network.
 fn single_peer(statement: &Statement) -> Option<Ipv4Addr> {
     // Search from the end, because the key itself may be the word `address`.
-    let at = (4..statement.words.len()).rfind(|at| statement.is(*at, "address"))?;
+    let at = (4..statement.words.len()).rfind(|at| statement.word_is(*at, "address"))?;
     let address: Ipv4Addr = statement.parse(at + 1)?;
     let mask = statement.parse(at + 2).unwrap_or(Ipv4Addr::BROADCAST);
     (mask.is_broadcast() && !address.is_unspecified()).then_some(address)
 }
 
-impl Reader<'_> {
+impl DeviceParser<'_> {
     /// Parses a `crypto isakmp …` command.
-    pub(super) fn isakmp(&mut self, statement: &Statement) {
+    pub(super) fn parse_isakmp(&mut self, statement: &Statement) {
         match statement.word(2).to_ascii_lowercase().as_str() {
-            "policy" => self.isakmp_policy(statement),
+            "policy" => self.parse_isakmp_policy(statement),
             "key" => {
-                self.device.ike.pre_shared_keys.push(statement.line);
+                self.device.ike.pre_shared_key_lines.push(statement.line);
                 self.device.ike.peers.extend(single_peer(statement));
             }
             "identity" => {
                 self.device.ike.identity = Some(statement.word(3).to_ascii_lowercase());
             }
-            "keepalive" => self.keepalive(statement),
-            "profile" => self.lost(
+            "keepalive" => self.parse_keepalive(statement),
+            "profile" => self.note_lost(
                 statement,
                 "ISAKMP profiles are not supported; all registration settings are in the GetVpnGroup",
             ),
-            "invalid-spi-recovery" => self.hint(
+            "invalid-spi-recovery" => self.note_hint(
                 statement,
                 "not needed: members re-register automatically when they receive an unknown SPI",
             ),
@@ -48,23 +48,23 @@ impl Reader<'_> {
         }
     }
 
-    fn isakmp_policy(&mut self, statement: &Statement) {
+    fn parse_isakmp_policy(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: statement.parse(3).unwrap_or(UNNUMBERED),
+            number: statement.parse(3).unwrap_or(UNNUMBERED_PRIORITY),
             // IOS defaults to certificate authentication.
             pre_shared: Some(false),
             ..IkePolicy::default()
         };
-        for line in &statement.below {
-            let rest = || line.rest(1).join(" ").to_ascii_lowercase();
+        for line in &statement.children {
+            let rest = || line.words_from(1).join(" ").to_ascii_lowercase();
             match line.word(0).to_ascii_lowercase().as_str() {
                 "encr" | "encryption" => policy.encryption = Some(rest()),
                 "hash" => policy.hash = Some(rest()),
                 "authentication" => match rest().as_str() {
                     "pre-share" => policy.pre_shared = Some(true),
                     "rsa-sig" | "ecdsa-sig" => policy.pre_shared = Some(false),
-                    _ => self.lost(
+                    _ => self.note_lost(
                         line,
                         "members can authenticate only by certificate or by pre-shared key",
                     ),
@@ -72,7 +72,7 @@ impl Reader<'_> {
                 "group" => policy.group = line.parse(1),
                 "lifetime" => policy.lifetime = line.parse(1),
                 "no" => {}
-                _ => self.not_understood(line),
+                _ => self.note_unrecognised(line),
             }
         }
         self.device.ike.policies.push(policy);
@@ -80,13 +80,13 @@ impl Reader<'_> {
 
     /// Parses a `crypto ikev2 proposal NAME` block. IOS offers every combination of the listed
     /// algorithms, but only the first on each line is imported.
-    pub(super) fn ikev2_proposal(&mut self, statement: &Statement) {
+    pub(super) fn parse_ikev2_proposal(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: UNNUMBERED.saturating_add(u32::try_from(statement.line).unwrap_or(0)),
+            number: UNNUMBERED_PRIORITY.saturating_add(u32::try_from(statement.line).unwrap_or(0)),
             ..IkePolicy::default()
         };
-        for line in &statement.below {
+        for line in &statement.children {
             let first = || Some(line.word(1).to_ascii_lowercase());
             match line.word(0).to_ascii_lowercase().as_str() {
                 "encryption" => policy.encryption = first(),
@@ -94,42 +94,42 @@ impl Reader<'_> {
                 "integrity" => policy.hash = policy.hash.take().or_else(first),
                 "group" => policy.group = line.parse(1),
                 "no" => {}
-                _ => self.not_understood(line),
+                _ => self.note_unrecognised(line),
             }
         }
         self.device.ike.policies.push(policy);
     }
 
     /// Parses the members' authentication method from a `crypto ikev2 profile NAME` block.
-    pub(super) fn ikev2_profile(&mut self, statement: &Statement) {
+    pub(super) fn parse_ikev2_profile(&mut self, statement: &Statement) {
         let mut remote = statement
-            .below
+            .children
             .iter()
-            .filter(|line| line.starts(&["authentication", "remote"]));
+            .filter(|line| line.starts_with(&["authentication", "remote"]));
         let Some(line) = remote.next_back() else {
             return;
         };
-        let (ike, pre_shared) = (&mut self.device.ike, line.is(2, "pre-share"));
+        let (ike, pre_shared) = (&mut self.device.ike, line.word_is(2, "pre-share"));
         if pre_shared {
-            ike.pre_shared_keys.push(line.line);
+            ike.pre_shared_key_lines.push(line.line);
         }
         ike.profiles
             .insert(statement.word(3).to_owned(), pre_shared);
     }
 
     /// Records the lines with pre-shared keys in a `crypto ikev2 keyring NAME` block.
-    pub(super) fn ikev2_keyring(&mut self, statement: &Statement) {
-        for line in &statement.below {
-            if line.is(0, "pre-shared-key") {
-                self.device.ike.pre_shared_keys.push(line.line);
+    pub(super) fn parse_ikev2_keyring(&mut self, statement: &Statement) {
+        for line in &statement.children {
+            if line.word_is(0, "pre-shared-key") {
+                self.device.ike.pre_shared_key_lines.push(line.line);
             }
         }
     }
 
     /// Parses `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
-    fn keepalive(&mut self, statement: &Statement) {
+    fn parse_keepalive(&mut self, statement: &Statement) {
         let Some(seconds) = statement.parse(3) else {
-            return self.not_understood(statement);
+            return self.note_unrecognised(statement);
         };
         self.device.ike.keepalive = Some(Keepalive {
             line: statement.line,
@@ -140,19 +140,19 @@ impl Reader<'_> {
     }
 
     /// Parses a `crypto identity NAME` block.
-    pub(super) fn crypto_identity(&mut self, statement: &Statement) {
+    pub(super) fn parse_crypto_identity(&mut self, statement: &Statement) {
         let mut identity = CryptoIdentity::default();
-        for line in &statement.below {
-            if line.is(0, "dn") {
-                let subject = line.rest(1).join(" ");
+        for line in &statement.children {
+            if line.word_is(0, "dn") {
+                let subject = line.words_from(1).join(" ");
                 let attributes = subject.split(',').filter(|it| it.contains('='));
                 identity
                     .attributes
                     .extend(attributes.map(|it| it.trim().to_owned()));
-            } else if line.is(0, "fqdn") {
+            } else if line.word_is(0, "fqdn") {
                 identity.domain = Some(line.word(1).to_owned());
-            } else if !line.is(0, "no") && !line.is(0, "description") {
-                self.not_understood(line);
+            } else if !line.word_is(0, "no") && !line.word_is(0, "description") {
+                self.note_unrecognised(line);
             }
         }
         self.device

@@ -1,13 +1,13 @@
 //! Parses IPsec transform sets, profiles and global lifetimes.
 
-use super::Reader;
+use super::DeviceParser;
 use crate::import::cisco_ios::device::{IpsecProfile, Lifetimes, TransformSet};
 use crate::import::cisco_ios::statement::Statement;
 
-impl Reader<'_> {
+impl DeviceParser<'_> {
     /// Parses `crypto ipsec transform-set NAME TRANSFORM…`.
-    pub(super) fn transform_set(&mut self, statement: &Statement) {
-        let transforms = statement.rest(4).iter();
+    pub(super) fn parse_transform_set(&mut self, statement: &Statement) {
+        let transforms = statement.words_from(4).iter();
         let set = TransformSet {
             line: statement.line,
             transforms: transforms.map(|word| word.to_ascii_lowercase()).collect(),
@@ -15,43 +15,43 @@ impl Reader<'_> {
         self.device
             .transform_sets
             .insert(statement.word(3).to_owned(), set);
-        for line in &statement.below {
-            if line.starts(&["mode", "transport"]) {
-                self.hint(
+        for line in &statement.children {
+            if line.starts_with(&["mode", "transport"]) {
+                self.note_hint(
                     line,
                     "packets always use tunnel mode with IP header preservation",
                 );
-            } else if !line.is(0, "mode") && !line.is(0, "no") {
-                self.not_understood(line);
+            } else if !line.word_is(0, "mode") && !line.word_is(0, "no") {
+                self.note_unrecognised(line);
             }
         }
     }
 
     /// Parses a `crypto ipsec profile NAME` block.
-    pub(super) fn ipsec_profile(&mut self, statement: &Statement) {
+    pub(super) fn parse_ipsec_profile(&mut self, statement: &Statement) {
         let mut profile = IpsecProfile {
             line: statement.line,
             ..IpsecProfile::default()
         };
-        for line in &statement.below {
-            if line.starts(&["set", "transform-set"]) {
+        for line in &statement.children {
+            if line.starts_with(&["set", "transform-set"]) {
                 profile.transform_set = Some(line.word(2).to_owned());
                 if line.words.len() > 3 {
-                    self.changed(line, "only the first transform set is imported");
+                    self.note_changed(line, "only the first transform set is imported");
                 }
-            } else if line.starts(&["set", "security-association", "lifetime"]) {
-                if lifetime(line, 3, &mut profile.lifetimes).is_none() {
-                    self.not_understood(line);
+            } else if line.starts_with(&["set", "security-association", "lifetime"]) {
+                if parse_lifetime(line, 3, &mut profile.lifetimes).is_none() {
+                    self.note_unrecognised(line);
                 }
-            } else if line.starts(&["set", "security-association", "replay"]) {
-                self.hint(
+            } else if line.starts_with(&["set", "security-association", "replay"]) {
+                self.note_hint(
                     line,
                     "anti-replay settings are taken from the group's `sa ipsec`",
                 );
-            } else if line.starts(&["set", "pfs"]) {
-                self.hint(line, "group keys are never negotiated between members");
-            } else if !line.is(0, "description") && !line.is(0, "no") {
-                self.not_understood(line);
+            } else if line.starts_with(&["set", "pfs"]) {
+                self.note_hint(line, "group keys are never negotiated between members");
+            } else if !line.word_is(0, "description") && !line.word_is(0, "no") {
+                self.note_unrecognised(line);
             }
         }
         self.device
@@ -60,29 +60,31 @@ impl Reader<'_> {
     }
 
     /// Parses a global `crypto ipsec security-association …` command, which applies to all groups.
-    pub(super) fn ipsec_global(&mut self, statement: &Statement) {
-        if statement.is(3, "lifetime") {
-            if lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
-                self.not_understood(statement);
+    pub(super) fn parse_ipsec_global(&mut self, statement: &Statement) {
+        if statement.word_is(3, "lifetime") {
+            if parse_lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
+                self.note_unrecognised(statement);
             }
-        } else if statement.is(3, "replay") {
-            if statement.is(4, "disable") {
+        } else if statement.word_is(3, "replay") {
+            if statement.word_is(4, "disable") {
                 self.device.replay_disabled = true;
             }
-        } else if !statement.is(3, "multi-sn") {
-            self.not_understood(statement);
+        } else if !statement.word_is(3, "multi-sn") {
+            self.note_unrecognised(statement);
         }
     }
 }
 
 /// Parses `seconds N`, `days N`, `kilobytes N` or `kilobytes disable` into `lifetimes`. Returns
 /// `None` for other input.
-fn lifetime(statement: &Statement, at: usize, lifetimes: &mut Lifetimes) -> Option<()> {
+fn parse_lifetime(statement: &Statement, at: usize, lifetimes: &mut Lifetimes) -> Option<()> {
     let (line, number) = (statement.line, statement.parse::<i64>(at + 1));
     match statement.word(at).to_ascii_lowercase().as_str() {
         "seconds" => lifetimes.seconds = Some((line, number?)),
         "days" => lifetimes.seconds = Some((line, number?.checked_mul(86_400)?)),
-        "kilobytes" if statement.is(at + 1, "disable") => lifetimes.kilobytes = Some((line, None)),
+        "kilobytes" if statement.word_is(at + 1, "disable") => {
+            lifetimes.kilobytes = Some((line, None))
+        }
         "kilobytes" => lifetimes.kilobytes = Some((line, Some(number?))),
         _ => return None,
     }

@@ -1,78 +1,78 @@
 //! Parses a member's crypto maps and the interfaces that they are applied to.
 
-use super::Reader;
+use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoMap, FailClose, Interface};
 use crate::import::cisco_ios::statement::Statement;
 
-impl Reader<'_> {
+impl DeviceParser<'_> {
     /// Parses a `crypto map [ipv6] NAME …` command.
-    pub(super) fn crypto_map(&mut self, statement: &Statement) {
-        let at = if statement.is(2, "ipv6") && statement.words.len() > 3 {
+    pub(super) fn parse_crypto_map(&mut self, statement: &Statement) {
+        let at = if statement.word_is(2, "ipv6") && statement.words.len() > 3 {
             3
         } else {
             2
         };
         let name = statement.word(at).to_owned();
-        let gdoi = |index| statement.is(index, "gdoi") || statement.is(index, "gkm");
-        if statement.is(at + 1, "local-address") {
+        let gdoi = |index| statement.word_is(index, "gdoi") || statement.word_is(index, "gkm");
+        if statement.word_is(at + 1, "local-address") {
             self.device
                 .local_addresses
                 .insert(name, statement.word(at + 2).to_owned());
-        } else if gdoi(at + 1) && statement.is(at + 2, "fail-close") {
-            self.fail_close(name, statement);
+        } else if gdoi(at + 1) && statement.word_is(at + 2, "fail-close") {
+            self.parse_fail_close(name, statement);
         } else if gdoi(at + 2) {
-            self.gdoi_entry(name, statement);
+            self.parse_gdoi_entry(name, statement);
         } else if statement.parse::<u32>(at + 1).is_some() {
-            self.lost(
+            self.note_lost(
                 statement,
                 "this entry is for a point-to-point tunnel; only group members are imported",
             );
         }
     }
 
-    fn gdoi_entry(&mut self, name: String, statement: &Statement) {
+    fn parse_gdoi_entry(&mut self, name: String, statement: &Statement) {
         let mut map = CryptoMap {
             line: statement.line,
             name,
-            command: statement.text(),
+            command: statement.redacted_text(),
             ..CryptoMap::default()
         };
-        for line in &statement.below {
-            if line.is(0, "no") {
+        for line in &statement.children {
+            if line.word_is(0, "no") {
                 // `no` commands were already applied when the running configuration was built.
-            } else if line.starts(&["set", "group"]) {
+            } else if line.starts_with(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
-            } else if line.starts(&["match", "address"]) {
+            } else if line.starts_with(&["match", "address"]) {
                 map.list = Some(line.reference());
-            } else if !line.is(0, "description") {
-                self.not_understood(line);
+            } else if !line.word_is(0, "description") {
+                self.note_unrecognised(line);
             }
         }
         self.device.crypto_maps.push(map);
     }
 
-    fn fail_close(&mut self, name: String, statement: &Statement) {
+    fn parse_fail_close(&mut self, name: String, statement: &Statement) {
         let mut fail_close = FailClose {
             line: statement.line,
             ..FailClose::default()
         };
-        for line in &statement.below {
-            if line.is(0, "activate") {
+        for line in &statement.children {
+            if line.word_is(0, "activate") {
                 fail_close.active = true;
-            } else if line.is(0, "no") {
+            } else if line.word_is(0, "no") {
                 // `no` commands were already applied when the running configuration was built.
-            } else if line.starts(&["match", "address"]) {
+            } else if line.starts_with(&["match", "address"]) {
                 fail_close.list = Some(line.reference());
             } else {
-                self.not_understood(line);
+                self.note_unrecognised(line);
             }
         }
         self.device.fail_close.insert(name, fail_close);
     }
 
     /// Parses an `interface NAME` block.
-    pub(super) fn interface(&mut self, statement: &Statement) {
-        let name = statement.rest(1).concat();
+    pub(super) fn parse_interface(&mut self, statement: &Statement) {
+        let name = statement.words_from(1).concat();
         // Strip a trailing comment. Interface names never contain `!`.
         let name = name.split('!').next().unwrap_or_default().to_owned();
         let mut interface = Interface {
@@ -80,18 +80,19 @@ impl Reader<'_> {
             name,
             ..Interface::default()
         };
-        for line in &statement.below {
-            if line.starts(&["crypto", "map"]) || line.starts(&["ipv6", "crypto", "map"]) {
-                interface.crypto_map = line.last().to_owned();
-            } else if line.starts(&["vrf", "forwarding"]) {
+        for line in &statement.children {
+            if line.starts_with(&["crypto", "map"]) || line.starts_with(&["ipv6", "crypto", "map"])
+            {
+                interface.crypto_map = line.last_word().to_owned();
+            } else if line.starts_with(&["vrf", "forwarding"]) {
                 interface.vrf = Some((line.line, line.word(2).to_owned()));
-            } else if line.starts(&["ip", "vrf", "forwarding"]) {
+            } else if line.starts_with(&["ip", "vrf", "forwarding"]) {
                 interface.vrf = Some((line.line, line.word(3).to_owned()));
-            } else if line.starts(&["tunnel", "protection"]) {
+            } else if line.starts_with(&["tunnel", "protection"]) {
                 interface.tunnel_protection = Some(line.line);
-            } else if line.starts(&["ip", "address"]) && !line.is(4, "secondary") {
+            } else if line.starts_with(&["ip", "address"]) && !line.word_is(4, "secondary") {
                 interface.address = line.parse(2);
-            } else if line.starts(&["ip", "mtu"]) {
+            } else if line.starts_with(&["ip", "mtu"]) {
                 interface.mtu = line.parse(2).map(|mtu| (line.line, mtu));
             }
         }

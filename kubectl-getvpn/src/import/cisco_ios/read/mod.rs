@@ -8,87 +8,91 @@ mod member;
 
 use super::Source;
 use super::device::Device;
-use super::note::{Notes, Weight};
+use super::note::{Notes, Severity};
 use super::running;
 use super::statement::Statement;
 
 /// Parser state: the device being built and the import notes.
-pub(super) struct Reader<'a> {
+pub(super) struct DeviceParser<'a> {
     device: Device,
     notes: &'a mut Notes,
     /// Whether the routers are kept as GDOI members (`--keep-routers`).
-    for_routers: bool,
+    keep_routers: bool,
 }
 
-impl Reader<'_> {
-    fn note(&mut self, statement: &Statement, weight: Weight, why: &str) {
-        let message = format!("`{}`: {why}", statement.text());
+impl DeviceParser<'_> {
+    fn note(&mut self, statement: &Statement, severity: Severity, reason: &str) {
+        let message = format!("`{}`: {reason}", statement.redacted_text());
         self.notes
-            .add(self.device.source, statement.line, weight, message);
+            .add(self.device.source, statement.line, severity, message);
     }
 
-    fn lost(&mut self, statement: &Statement, why: &str) {
-        self.note(statement, Weight::Lost, why);
+    fn note_lost(&mut self, statement: &Statement, reason: &str) {
+        self.note(statement, Severity::Lost, reason);
     }
 
-    fn hint(&mut self, statement: &Statement, why: &str) {
-        self.note(statement, Weight::Hint, why);
+    fn note_hint(&mut self, statement: &Statement, reason: &str) {
+        self.note(statement, Severity::Hint, reason);
     }
 
-    fn changed(&mut self, statement: &Statement, why: &str) {
-        self.note(statement, Weight::Changed, why);
+    fn note_changed(&mut self, statement: &Statement, reason: &str) {
+        self.note(statement, Severity::Changed, reason);
     }
 
-    fn not_understood(&mut self, statement: &Statement) {
-        self.lost(statement, "unrecognised command");
+    fn note_unrecognised(&mut self, statement: &Statement) {
+        self.note_lost(statement, "unrecognised command");
     }
 }
 
 /// Parses each source into a device, skipping commands that are unrelated to GET VPN.
-pub(super) fn devices(sources: &[Source<'_>], for_routers: bool, notes: &mut Notes) -> Vec<Device> {
+pub(super) fn parse_devices(
+    sources: &[Source<'_>],
+    keep_routers: bool,
+    notes: &mut Notes,
+) -> Vec<Device> {
     let read = sources.iter().map(|source| {
         let device = Device {
-            source: notes.open(source.name),
+            source: notes.add_source(source.name),
             ..Device::default()
         };
-        let mut reader = Reader {
+        let mut parser = DeviceParser {
             device,
             notes,
-            for_routers,
+            keep_routers,
         };
-        for statement in running::configuration(source.text) {
-            reader.command(&statement);
+        for statement in running::parse_configuration(source.text) {
+            parser.parse_command(&statement);
         }
-        let mut device = reader.device;
+        let mut device = parser.device;
         device.ike.policies.sort_by_key(|policy| policy.number);
         device
     });
     read.collect()
 }
 
-impl Reader<'_> {
-    fn command(&mut self, statement: &Statement) {
+impl DeviceParser<'_> {
+    fn parse_command(&mut self, statement: &Statement) {
         let word = |index| statement.word(index).to_ascii_lowercase();
         let (first, second, third) = (word(0), word(1), word(2));
         match (first.as_str(), second.as_str(), third.as_str()) {
             ("hostname", name, _) if !name.is_empty() => {
                 self.device.hostname = Some(statement.word(1).to_owned());
             }
-            ("crypto", "gdoi" | "gkm", "group") => self.group(statement),
-            ("crypto", "isakmp", _) => self.isakmp(statement),
-            ("crypto", "ikev2", "proposal") => self.ikev2_proposal(statement),
-            ("crypto", "ikev2", "profile") => self.ikev2_profile(statement),
-            ("crypto", "ikev2", "keyring") => self.ikev2_keyring(statement),
-            ("crypto", "identity", _) => self.crypto_identity(statement),
-            ("crypto", "ipsec", "transform-set") => self.transform_set(statement),
-            ("crypto", "ipsec", "profile") => self.ipsec_profile(statement),
-            ("crypto", "ipsec", "security-association") => self.ipsec_global(statement),
-            ("crypto", "map", _) => self.crypto_map(statement),
-            ("ip" | "ipv6", "access-list", _) => self.access_list(statement),
-            ("object-group", "service", _) => self.service_group(statement),
-            ("object-group", ..) => self.object_group(statement),
-            ("interface", _, _) => self.interface(statement),
-            _ => self.lost(
+            ("crypto", "gdoi" | "gkm", "group") => self.parse_group(statement),
+            ("crypto", "isakmp", _) => self.parse_isakmp(statement),
+            ("crypto", "ikev2", "proposal") => self.parse_ikev2_proposal(statement),
+            ("crypto", "ikev2", "profile") => self.parse_ikev2_profile(statement),
+            ("crypto", "ikev2", "keyring") => self.parse_ikev2_keyring(statement),
+            ("crypto", "identity", _) => self.parse_crypto_identity(statement),
+            ("crypto", "ipsec", "transform-set") => self.parse_transform_set(statement),
+            ("crypto", "ipsec", "profile") => self.parse_ipsec_profile(statement),
+            ("crypto", "ipsec", "security-association") => self.parse_ipsec_global(statement),
+            ("crypto", "map", _) => self.parse_crypto_map(statement),
+            ("ip" | "ipv6", "access-list", _) => self.parse_access_list(statement),
+            ("object-group", "service", _) => self.parse_service_group(statement),
+            ("object-group", ..) => self.parse_network_group(statement),
+            ("interface", _, _) => self.parse_interface(statement),
+            _ => self.note_lost(
                 statement,
                 "the command is outside its configuration mode, so IOS would reject it",
             ),

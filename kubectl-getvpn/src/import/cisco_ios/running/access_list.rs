@@ -1,11 +1,11 @@
 //! Maintains ACL entries in sequence number order.
 
-use super::Running;
+use super::RunningConfig;
 use crate::import::cisco_ios::grammar::Mode;
 use crate::import::cisco_ios::statement::Statement;
 
 /// Increment between automatically assigned ACL sequence numbers.
-const STEP: u32 = 10;
+const SEQUENCE_STEP: u32 = 10;
 
 /// Parses the word at `index` as an ACL number or a sequence number.
 pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
@@ -13,7 +13,7 @@ pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
 }
 
 /// Returns the words of an ACL entry without its leading sequence number.
-pub(super) fn unnumbered(words: &[String]) -> &[String] {
+pub(super) fn strip_sequence_number(words: &[String]) -> &[String] {
     match words {
         [first, rest @ ..] if first.parse::<u32>().is_ok() => rest,
         _ => words,
@@ -26,53 +26,59 @@ pub(super) fn is_remark(words: &[String]) -> bool {
     first.any(|word| word.eq_ignore_ascii_case("remark"))
 }
 
-impl Running {
+impl RunningConfig {
     /// Inserts an entry into the current ACL in sequence number order.
-    pub(super) fn entry(&mut self, line: usize, words: Vec<String>) {
-        let depth = self.open.len();
-        let below = &mut self.at(depth).below;
+    pub(super) fn insert_acl_entry(&mut self, line: usize, words: Vec<String>) {
+        let depth = self.mode_path.len();
+        let entries = &mut self.statement_at(depth).children;
         let number = number_at(&words, 0);
         if is_remark(&words) {
             return;
         }
-        let last = below.last().map_or(0, |entry| entry.place);
-        let place = number.unwrap_or(last.saturating_add(STEP));
-        let at = below.partition_point(|entry| entry.place <= place);
+        let last = entries.last().map_or(0, |entry| entry.sequence);
+        let sequence = number.unwrap_or(last.saturating_add(SEQUENCE_STEP));
+        let at = entries.partition_point(|entry| entry.sequence <= sequence);
         // On a duplicate sequence number, some IOS releases replace the entry and others reject the
         // new entry. To be safe in both cases, keep `permit` entries in preference to `deny`
         // entries.
-        let same = at.checked_sub(1).filter(|index| {
-            number.is_some() && below.get(*index).is_some_and(|entry| entry.place == place)
+        let duplicate = at.checked_sub(1).filter(|index| {
+            number.is_some()
+                && entries
+                    .get(*index)
+                    .is_some_and(|entry| entry.sequence == sequence)
         });
         let permits = |words: &[String]| words.iter().take(2).any(|word| word == "permit");
         let entry = Statement {
             line,
             words,
-            place,
+            sequence,
             ..Statement::default()
         };
-        match same.and_then(|index| below.get_mut(index)) {
+        match duplicate.and_then(|index| entries.get_mut(index)) {
             // Ignore exact duplicates, because a terminal log may show an ACL more than once.
-            Some(present) if unnumbered(&present.words) == unnumbered(&entry.words) => {}
-            Some(present) if permits(&present.words) && !permits(&entry.words) => {}
-            Some(present) if !permits(&present.words) => *present = entry,
-            _ => below.insert(at, entry),
+            Some(existing)
+                if strip_sequence_number(&existing.words)
+                    == strip_sequence_number(&entry.words) => {}
+            Some(existing) if permits(&existing.words) && !permits(&entry.words) => {}
+            Some(existing) if !permits(&existing.words) => *existing = entry,
+            _ => entries.insert(at, entry),
         }
     }
 
     /// Applies `ip access-list resequence NAME START STEP`.
     pub(super) fn resequence(&mut self, words: &[String]) {
-        let [mut place, step] = [4, 5].map(|index| number_at(words, index).unwrap_or(STEP));
+        let [mut sequence, step] =
+            [4, 5].map(|index| number_at(words, index).unwrap_or(SEQUENCE_STEP));
         let named = |it: &Statement| it.mode == Mode::AccessList && it.words.last() == words.get(3);
-        let lists = self.root.below.iter_mut().filter(|it| named(it));
-        for entry in lists.flat_map(|list| &mut list.below) {
+        let lists = self.root.children.iter_mut().filter(|it| named(it));
+        for entry in lists.flat_map(|list| &mut list.children) {
             if let Some(first) = entry.words.first_mut()
                 && first.parse::<u32>().is_ok()
             {
-                *first = place.to_string();
+                *first = sequence.to_string();
             }
-            entry.place = place;
-            place = place.saturating_add(step);
+            entry.sequence = sequence;
+            sequence = sequence.saturating_add(step);
         }
     }
 }

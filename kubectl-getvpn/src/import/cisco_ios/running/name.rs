@@ -4,12 +4,12 @@ use crate::import::cisco_ios::grammar::Mode;
 
 /// Returns the key that identifies a block among blocks of the same mode, so that a later command
 /// can re-enter the block.
-pub(super) fn key(opened: Mode, words: &[String]) -> Vec<String> {
+pub(super) fn block_key(mode: Mode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
-    match opened {
+    match mode {
         // Skip the leading keywords, because `gdoi` and `gkm` are synonyms.
         Mode::Group => tail(3),
-        Mode::Interface => vec![interface_name(&tail(1).concat())],
+        Mode::Interface => vec![canonical_interface_name(&tail(1).concat())],
         Mode::TransformSet => tail(3).into_iter().take(1).collect(),
         Mode::CryptoMap => {
             let map: Vec<String> = tail(2).into_iter().filter(|word| word != "ipv6").collect();
@@ -24,7 +24,7 @@ pub(super) fn key(opened: Mode, words: &[String]) -> Vec<String> {
 
 /// Normalises an interface name to the first two letters of its type plus its number, such as
 /// `gi0/1`.
-pub(in crate::import::cisco_ios) fn interface_name(name: &str) -> String {
+pub(in crate::import::cisco_ios) fn canonical_interface_name(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     let digits = name
         .find(|c: char| c.is_ascii_digit())

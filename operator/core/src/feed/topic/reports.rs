@@ -22,8 +22,8 @@ pub struct PodState<'a> {
     /// Sequence number of the first feed message that contains the pod's addresses. Likewise,
     /// `step_since` is the first message with the pod's migration step, and `applied` is the last
     /// message that the pod applied.
-    pub listed_in: u64,
-    pub step_in: u64,
+    pub addresses_since: u64,
+    pub step_since: u64,
     pub applied: u64,
     /// The latest report on the pod's current stream, and the age of that report.
     pub report: Option<(&'a Report, Duration)>,
@@ -68,8 +68,8 @@ impl Topic {
             addresses: &entry.addresses,
             is_terminating: entry.is_terminating,
             step: entry.step,
-            listed_in: entry.since,
-            step_in: entry.step_since,
+            addresses_since: entry.addresses_since,
+            step_since: entry.step_since,
             applied: entry.applied(&self.publisher),
             report: report
                 .map(|(report, arrived)| (report, now.saturating_duration_since(*arrived))),

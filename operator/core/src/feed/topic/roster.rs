@@ -8,53 +8,53 @@ use std::time::Instant;
 use crds::feed::{Join, Port};
 use crds::v1alpha1::MigrationStep;
 
-use super::{BARRIER_TIMEOUT, Barrier, Entry, Subscriber, Topic};
+use super::{BARRIER_TIMEOUT, Barrier, PodEntry, Subscriber, Topic};
 use crate::feed::{Cluster, RosterPod};
 
 /// The pods of one namespace that are on the roster.
 #[derive(Debug, Default)]
-pub(super) struct Listed {
+pub(super) struct NamespaceRoster {
     revision: Option<u64>,
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, Port)>,
     /// Whether any pod in the namespace is at a migration step before `Bidirectional`.
-    pub(super) has_steps: bool,
+    pub(super) has_migrating_pods: bool,
 }
 
 /// Pending join requests with their stream IDs, by pod UID.
-type Joins = HashMap<String, Vec<(u64, Join)>>;
+type PendingJoins = HashMap<String, Vec<(u64, Join)>>;
 
 impl Topic {
     /// Updates the roster from the pods in `cluster` and the pending join requests. Returns the
     /// UIDs of the removed pods.
     pub(super) fn update_roster(&mut self, cluster: &Cluster, now: Instant) -> BTreeSet<String> {
-        let (mut old, mut joins, mut gone) = (
+        let (mut old, mut joins, mut removed) = (
             std::mem::take(&mut self.namespaces),
-            Joins::new(),
+            PendingJoins::new(),
             BTreeSet::new(),
         );
         for ((id, uid), join) in std::mem::take(&mut self.joins) {
-            if let Some(listed) = self
+            if let Some(roster) = self
                 .pods
                 .get(&uid)
                 .and_then(|it| old.get_mut(&it.namespace))
             {
-                listed.revision = None;
+                roster.revision = None;
             }
             joins.entry(uid).or_default().push((id, join));
         }
         for (name, namespace) in &cluster.namespaces {
-            let mut listed = old.remove(name).unwrap_or_default();
-            if listed.revision.is_none() || listed.revision != namespace.revision {
-                let before = std::mem::take(&mut listed).uids;
+            let mut roster = old.remove(name).unwrap_or_default();
+            if roster.revision.is_none() || roster.revision != namespace.revision {
+                let before = std::mem::take(&mut roster).uids;
                 for pod in &namespace.pods {
-                    self.update_pod(pod, &mut listed, &mut joins, now);
+                    self.update_pod(pod, &mut roster, &mut joins, now);
                 }
-                listed.revision = namespace.revision;
-                gone.extend(&before - &listed.uids);
+                roster.revision = namespace.revision;
+                removed.extend(&before - &roster.uids);
             }
-            self.namespaces.insert(name.clone(), listed);
+            self.namespaces.insert(name.clone(), roster);
         }
         for (uid, waiting) in joins {
             self.joins.extend(
@@ -63,41 +63,44 @@ impl Topic {
                     .map(|(id, join)| ((id, uid.clone()), join)),
             );
         }
-        gone.extend(old.into_values().flat_map(|it| it.uids));
-        for uid in &gone {
+        removed.extend(old.into_values().flat_map(|it| it.uids));
+        for uid in &removed {
             self.pods.remove(uid);
         }
-        gone
+        removed
     }
 
     fn update_pod(
         &mut self,
         pod: &RosterPod,
-        listed: &mut Listed,
-        joins: &mut Joins,
+        roster: &mut NamespaceRoster,
+        joins: &mut PendingJoins,
         now: Instant,
     ) {
         // A pod whose GroupMembers were deleted keeps its keys and its rules.
         let stays = pod.groups.is_empty() && self.pods.contains_key(&pod.uid);
-        let of_group = pod.groups.iter().filter(|(group, _)| *group == self.group);
-        let step = of_group
+        let memberships = pod.groups.iter().filter(|(group, _)| *group == self.group);
+        let step = memberships
             .map(|(_, step)| MigrationStep::Bidirectional.min(*step))
             .max();
         if step.is_none() && !stays {
             return;
         }
-        let entry = self.pods.entry(pod.uid.clone()).or_insert_with(|| Entry {
-            namespace: pod.namespace.clone(),
-            name: pod.name.clone(),
-            ..Entry::default()
-        });
+        let entry = self
+            .pods
+            .entry(pod.uid.clone())
+            .or_insert_with(|| PodEntry {
+                namespace: pod.namespace.clone(),
+                name: pod.name.clone(),
+                ..PodEntry::default()
+            });
         for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
             if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if *node != pod.node)
             {
                 continue;
             }
-            entry.leave(&self.publisher);
-            (entry.stream, entry.claimed) = (Some(id), join.addresses);
+            entry.detach_stream(&self.publisher);
+            (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
             if !join.confirmed {
                 let due = now + BARRIER_TIMEOUT;
                 self.barriers
@@ -105,7 +108,7 @@ impl Topic {
             }
         }
         let claimed = entry
-            .claimed
+            .agent_addresses
             .iter()
             .filter(|it| !pod.addresses.contains(it));
         let addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
@@ -116,10 +119,10 @@ impl Topic {
         if has_new_address || step != entry.step {
             self.changed.push((pod.uid.clone(), has_new_address));
         }
-        listed.uids.insert(pod.uid.clone());
-        listed.addresses.extend(&addresses);
-        listed.host_ports.extend_from_slice(&pod.host_ports);
-        listed.has_steps |= step < MigrationStep::Bidirectional;
+        roster.uids.insert(pod.uid.clone());
+        roster.addresses.extend(&addresses);
+        roster.host_ports.extend_from_slice(&pod.host_ports);
+        roster.has_migrating_pods |= step < MigrationStep::Bidirectional;
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
 

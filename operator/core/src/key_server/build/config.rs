@@ -12,13 +12,13 @@ use crds::key_server_config::{
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta};
+use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
 use crate::key_server::certificates;
-use crate::key_server::inputs::Inputs;
+use crate::key_server::inputs::KeyServerInputs;
 use crate::names;
 
 /// Name of the file in the ConfigMap.
-pub const FILE: &str = "keyserver.yaml";
+pub const CONFIG_FILE_NAME: &str = "keyserver.yaml";
 /// Directory of the configuration file.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/getvpn";
 /// Mount path of the persistent volume.
@@ -31,10 +31,13 @@ pub(super) const IKE_DIRECTORY: &str = "/run/getvpn/ike";
 pub(super) const SEALING_DIRECTORY: &str = "/run/getvpn/sealing";
 
 /// Builds the ConfigMap that holds the configuration file.
-pub(super) fn config_map(inputs: &Inputs) -> ConfigMap {
+pub(super) fn config_map(inputs: &KeyServerInputs) -> ConfigMap {
     ConfigMap {
-        metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
-        data: Some(BTreeMap::from([(FILE.to_owned(), text(inputs))])),
+        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
+        data: Some(BTreeMap::from([(
+            CONFIG_FILE_NAME.to_owned(),
+            render_yaml(inputs),
+        )])),
         ..ConfigMap::default()
     }
 }
@@ -43,15 +46,15 @@ pub(super) fn config_map(inputs: &Inputs) -> ConfigMap {
 ///
 /// # Panics
 /// Never panics in practice, because every value is representable in YAML.
-pub fn text(inputs: &Inputs) -> String {
+pub fn render_yaml(inputs: &KeyServerInputs) -> String {
     // Converting to JSON first sorts the fields by name, which matches the files of key servers
     // that are already deployed.
     let document =
-        serde_json::to_value(document(inputs)).expect("the configuration has only string keys");
+        serde_json::to_value(build_config(inputs)).expect("the configuration has only string keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")
 }
 
-fn document(inputs: &Inputs) -> KeyServerConfig {
+fn build_config(inputs: &KeyServerInputs) -> KeyServerConfig {
     let ike = |file: &str| PathBuf::from(format!("{IKE_DIRECTORY}/{file}"));
     let members = (0..inputs.replicas).map(|ordinal| MemberConfig {
         name: names::pod(&inputs.group, ordinal),
@@ -60,7 +63,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
     });
     let tls = |file: &str| PathBuf::from(format!("{TLS_DIRECTORY}/{file}"));
     let (certificate_file, key_file, trust) = (tls("tls.crt"), tls("tls.key"), tls("ca.crt"));
-    let everywhere = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let wildcard_address = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
     let set = names::key_servers(&inputs.group);
     KeyServerConfig {
         name: None,
@@ -89,7 +92,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
             expired_members: inputs.expired_members,
         },
         cooperative: CooperativeConfig {
-            listen: everywhere(COOPERATIVE_PORT),
+            listen: wildcard_address(RAFT_PORT),
             domain: Some(names::domain(&inputs.group, &inputs.namespace)),
             tls: PeerTls {
                 certificate_file: certificate_file.clone(),
@@ -99,7 +102,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
             initial_members: members.collect(),
         },
         admin: AdminConfig {
-            listen: everywhere(ADMIN_PORT),
+            listen: wildcard_address(ADMIN_PORT),
             address: None,
             readers: vec![READERS.to_owned()],
             administrators: Vec::new(),
@@ -110,7 +113,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
             },
         },
         metrics: Some(MetricsConfig {
-            listen: everywhere(METRICS_PORT),
+            listen: wildcard_address(METRICS_PORT),
             certificate_renew_before_seconds: certificates::renew_before(inputs),
         }),
         timing: TimingConfig::default(),

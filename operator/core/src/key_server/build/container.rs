@@ -6,10 +6,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::config::{CONFIG_DIRECTORY, FILE};
+use super::config::{CONFIG_DIRECTORY, CONFIG_FILE_NAME};
 use super::resources::resources;
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, volumes};
-use crate::key_server::inputs::Inputs;
+use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, volumes};
+use crate::key_server::inputs::KeyServerInputs;
 
 /// Name of the container of a key server.
 pub const NAME: &str = "key-server";
@@ -18,9 +18,9 @@ const NAME_VARIABLE: &str = "GETVPN_NAME";
 /// Environment variable with the key server's comma-separated IP addresses.
 const ADDRESSES_VARIABLE: &str = "GETVPN_ADDRESSES";
 
-pub(super) fn build(inputs: &Inputs) -> Container {
-    let file = format!("{CONFIG_DIRECTORY}/{FILE}");
-    let level = inputs.key_servers.log_level.word();
+pub(super) fn build(inputs: &KeyServerInputs) -> Container {
+    let file = format!("{CONFIG_DIRECTORY}/{CONFIG_FILE_NAME}");
+    let level = inputs.key_servers.log_level.as_str();
     let arguments = ["--config", &file, "--log", level, "--log-format", "json"];
     Container {
         name: NAME.to_owned(),
@@ -31,7 +31,7 @@ pub(super) fn build(inputs: &Inputs) -> Container {
         ports: Some(vec![
             port("gikev2", "UDP", inputs.port),
             port("gikev2-nat-t", "UDP", inputs.nat_traversal_port),
-            port("cooperative", "TCP", COOPERATIVE_PORT),
+            port("cooperative", "TCP", RAFT_PORT),
             port("admin", "TCP", ADMIN_PORT),
             port("metrics", "TCP", METRICS_PORT),
         ]),
@@ -54,15 +54,15 @@ pub(super) fn build(inputs: &Inputs) -> Container {
     }
 }
 
-fn environment(inputs: &Inputs) -> Vec<EnvVar> {
+fn environment(inputs: &KeyServerInputs) -> Vec<EnvVar> {
     let mut variables = vec![
-        from_field(NAME_VARIABLE, "metadata.name"),
-        from_field(ADDRESSES_VARIABLE, "status.podIPs"),
+        field_ref_env_var(NAME_VARIABLE, "metadata.name"),
+        field_ref_env_var(ADDRESSES_VARIABLE, "status.podIPs"),
     ];
     if let Some(collector) = &inputs.traces {
         let pod = format!("$({NAME_VARIABLE})");
-        let stated = collector.environment(&inputs.namespace, &pod).into_iter();
-        variables.extend(stated.map(|(name, value)| EnvVar {
+        let trace_variables = collector.environment(&inputs.namespace, &pod).into_iter();
+        variables.extend(trace_variables.map(|(name, value)| EnvVar {
             name: name.to_owned(),
             value: Some(value),
             ..EnvVar::default()
@@ -80,7 +80,7 @@ fn port(name: &str, protocol: &str, number: u16) -> ContainerPort {
     }
 }
 
-fn from_field(name: &str, path: &str) -> EnvVar {
+fn field_ref_env_var(name: &str, path: &str) -> EnvVar {
     EnvVar {
         name: name.to_owned(),
         value_from: Some(EnvVarSource {

@@ -4,14 +4,14 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::meta;
-use crate::key_server::inputs::Inputs;
+use crate::key_server::inputs::KeyServerInputs;
 use crate::names;
 
 /// Builds a PodDisruptionBudget that allows evicting one key server at a time. An unready key
 /// server adds no availability and can always be evicted.
-pub(super) fn build(inputs: &Inputs) -> PodDisruptionBudget {
+pub(super) fn build(inputs: &KeyServerInputs) -> PodDisruptionBudget {
     PodDisruptionBudget {
-        metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
         spec: Some(PodDisruptionBudgetSpec {
             max_unavailable: Some(IntOrString::Int(1)),
             selector: Some(meta::selector(inputs)),

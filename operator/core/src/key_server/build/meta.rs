@@ -2,30 +2,30 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 
-use crate::key_server::inputs::Inputs;
+use crate::key_server::inputs::KeyServerInputs;
 use crate::labels;
-use crate::network_policies::transport::matching;
+use crate::network_policies::transport::label_selector;
 
 /// Returns the name, namespace, labels and owner reference for one of a group's objects.
-pub fn meta(inputs: &Inputs, name: String) -> ObjectMeta {
+pub fn object_meta(inputs: &KeyServerInputs, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
         namespace: Some(inputs.namespace.clone()),
-        ..of_group(&inputs.group, &inputs.uid)
+        ..common_metadata(&inputs.group, &inputs.uid)
     }
 }
 
 /// Returns the labels and the owner reference that all objects of a group share.
-pub fn of_group(group: &str, uid: &str) -> ObjectMeta {
+pub fn common_metadata(group: &str, uid: &str) -> ObjectMeta {
     ObjectMeta {
-        labels: Some(labels::of_group(group)),
-        owner_references: Some(vec![owner(group, uid)]),
+        labels: Some(labels::for_group(group)),
+        owner_references: Some(vec![owner_reference(group, uid)]),
         ..ObjectMeta::default()
     }
 }
 
 /// Returns the owner reference that gets an object garbage-collected with its group.
-pub fn owner(group: &str, uid: &str) -> OwnerReference {
+pub fn owner_reference(group: &str, uid: &str) -> OwnerReference {
     OwnerReference {
         api_version: format!("{}/{}", crds::GROUP, crds::VERSION),
         kind: "GetVpnGroup".to_owned(),
@@ -37,6 +37,6 @@ pub fn owner(group: &str, uid: &str) -> OwnerReference {
 }
 
 /// Returns the label selector for the group's key server pods.
-pub(super) fn selector(inputs: &Inputs) -> LabelSelector {
-    matching(labels::key_servers(&inputs.group))
+pub(super) fn selector(inputs: &KeyServerInputs) -> LabelSelector {
+    label_selector(labels::key_servers(&inputs.group))
 }

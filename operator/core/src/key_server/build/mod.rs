@@ -18,15 +18,15 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde::Serialize;
 
-use super::inputs::Inputs;
+use super::inputs::KeyServerInputs;
 use crate::names;
 
 pub use container::NAME as CONTAINER;
-pub use meta::{meta, of_group, owner};
-pub use stateful_set::{template_hash, with_claims_of, with_replicas};
+pub use meta::{common_metadata, object_meta, owner_reference};
+pub use stateful_set::{template_hash, with_existing_claims, with_replicas};
 
 /// TCP port for Raft traffic between key servers.
-pub const COOPERATIVE_PORT: u16 = 9443;
+pub const RAFT_PORT: u16 = 9443;
 /// TCP port of the admin API.
 pub const ADMIN_PORT: u16 = 9444;
 /// TCP port of probes and metrics.
@@ -34,7 +34,7 @@ pub const METRICS_PORT: u16 = 9445;
 
 /// All Kubernetes objects of a key server set except the Secrets, which depend on key material.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Objects {
+pub struct KeyServerObjects {
     /// The pods' ServiceAccount. It has no permissions, and its token is not mounted.
     pub service_account: ServiceAccount,
     pub config_map: ConfigMap,
@@ -50,16 +50,16 @@ pub struct Objects {
     pub stateful_set: StatefulSet,
 }
 
-pub fn objects(inputs: &Inputs) -> Objects {
-    Objects {
+pub fn objects(inputs: &KeyServerInputs) -> KeyServerObjects {
+    KeyServerObjects {
         service_account: ServiceAccount {
-            metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
+            metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
             automount_service_account_token: Some(false),
             ..ServiceAccount::default()
         },
         config_map: config::config_map(inputs),
-        peers: services::peers(inputs),
-        register: services::register(inputs),
+        peers: services::peer_service(inputs),
+        register: services::registration_service(inputs),
         disruption_budget: disruption_budget::build(inputs),
         network_policy: network_policy::build(inputs),
         stateful_set: stateful_set::build(inputs),
@@ -68,9 +68,10 @@ pub fn objects(inputs: &Inputs) -> Objects {
 
 /// Returns the serialized name of a CRD enum variant whose values match those of the Kubernetes
 /// API.
-fn word(choice: impl Serialize) -> String {
-    let word = serde_json::json!(choice);
-    word.as_str()
+fn variant_name(variant: impl Serialize) -> String {
+    let value = serde_json::json!(variant);
+    value
+        .as_str()
         .expect("a unit variant serializes to a string")
         .to_owned()
 }

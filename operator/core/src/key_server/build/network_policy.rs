@@ -5,9 +5,9 @@ use k8s_openapi::api::networking::v1::{
     NetworkPolicySpec,
 };
 
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta};
-use crate::key_server::inputs::Inputs;
-use crate::network_policies::transport::{matching, port};
+use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
+use crate::key_server::inputs::KeyServerInputs;
+use crate::network_policies::transport::{label_selector, port};
 use crate::{labels, names};
 
 /// Builds the key servers' NetworkPolicy.
@@ -15,7 +15,7 @@ use crate::{labels, names};
 /// The registration and metrics ports are open to all sources. The Raft port is open only to the
 /// group's key servers, and the admin API only to the operator's namespace. Egress is unrestricted,
 /// because rekeys go to every member.
-pub(super) fn build(inputs: &Inputs) -> NetworkPolicy {
+pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
     let rule = |ports: Vec<NetworkPolicyPort>, from: Option<Vec<NetworkPolicyPeer>>| {
         NetworkPolicyIngressRule {
             ports: Some(ports),
@@ -28,7 +28,7 @@ pub(super) fn build(inputs: &Inputs) -> NetworkPolicy {
     };
     let namespace = [("kubernetes.io/metadata.name", &*inputs.operator_namespace)];
     let operator = NetworkPolicyPeer {
-        namespace_selector: Some(matching(labels::from_pairs(&namespace))),
+        namespace_selector: Some(label_selector(labels::from_pairs(&namespace))),
         ..NetworkPolicyPeer::default()
     };
     let open = vec![
@@ -37,13 +37,13 @@ pub(super) fn build(inputs: &Inputs) -> NetworkPolicy {
         port("TCP", METRICS_PORT),
     ];
     NetworkPolicy {
-        metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(meta::selector(inputs)),
             policy_types: Some(vec!["Ingress".to_owned()]),
             ingress: Some(vec![
                 rule(open, None),
-                rule(vec![port("TCP", COOPERATIVE_PORT)], Some(vec![key_servers])),
+                rule(vec![port("TCP", RAFT_PORT)], Some(vec![key_servers])),
                 rule(vec![port("TCP", ADMIN_PORT)], Some(vec![operator])),
             ]),
             egress: None,

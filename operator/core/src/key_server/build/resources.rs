@@ -10,21 +10,21 @@ use crate::labels::from_pairs;
 
 /// Returns the configured resources. The default is a small request, so that the scheduler accounts
 /// for the pod.
-pub(super) fn resources(wanted: &Resources) -> ResourceRequirements {
-    let small = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
-    let requests = if wanted.is_empty() {
-        &small
+pub(super) fn resources(configured: &Resources) -> ResourceRequirements {
+    let defaults = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
+    let requests = if configured.is_empty() {
+        &defaults
     } else {
-        &wanted.requests
+        &configured.requests
     };
     ResourceRequirements {
         requests: quantities(requests),
-        limits: quantities(&wanted.limits),
+        limits: quantities(&configured.limits),
         claims: None,
     }
 }
 
-pub(super) fn quantities(stated: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
+pub(super) fn quantities(values: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
     let quantity = |(name, value): (&String, &String)| (name.clone(), Quantity(value.clone()));
-    (!stated.is_empty()).then(|| stated.iter().map(quantity).collect())
+    (!values.is_empty()).then(|| values.iter().map(quantity).collect())
 }

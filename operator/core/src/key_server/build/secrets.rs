@@ -8,7 +8,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::meta;
-use crate::key_server::inputs::Inputs;
+use crate::key_server::inputs::KeyServerInputs;
 use crate::names;
 
 /// Secret entry for the TLS certificate.
@@ -29,14 +29,18 @@ pub const PRE_SHARED_KEYS: &str = "pre-shared-keys.yaml";
 pub const SEALING_KEY: &str = "key";
 
 /// A PEM-encoded certificate, private key and CA bundle.
-pub struct Pem<'a> {
+pub struct PemCredentials<'a> {
     pub certificate: &'a str,
     pub key: &'a str,
     pub trust: &'a str,
 }
 
 /// Builds the Secret with the credentials that key servers use to authenticate to members.
-pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>) -> Secret {
+pub fn ike_secret(
+    inputs: &KeyServerInputs,
+    pem: Option<&PemCredentials<'_>>,
+    pre_shared_keys: Option<&str>,
+) -> Secret {
     let mut entries = BTreeMap::new();
     if let Some(pem) = pem {
         entries.extend([
@@ -53,7 +57,7 @@ pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>
 
 /// Builds the Secret with the hex-encoded key that seals the volumes. If the volumes outlive the
 /// group, the Secret has no owner, so that the key is retained too.
-pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
+pub fn sealing_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
     let entries = BTreeMap::from([(SEALING_KEY, key)]);
     let name = names::sealing_secret(&inputs.group);
     let mut secret = secret(inputs, name, "Opaque", entries);
@@ -65,7 +69,7 @@ pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
 }
 
 /// Builds a TLS Secret for Raft or the admin API.
-pub fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
+pub fn tls_secret(inputs: &KeyServerInputs, name: String, pem: &PemCredentials<'_>) -> Secret {
     let entries = BTreeMap::from([
         (TLS_CERTIFICATE, pem.certificate),
         (TLS_KEY, pem.key),
@@ -74,12 +78,17 @@ pub fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
     secret(inputs, name, "kubernetes.io/tls", entries)
 }
 
-fn secret(inputs: &Inputs, name: String, kind: &str, entries: BTreeMap<&str, &str>) -> Secret {
-    let octets = |(entry, text): (&str, &str)| (entry.to_owned(), ByteString(text.into()));
+fn secret(
+    inputs: &KeyServerInputs,
+    name: String,
+    kind: &str,
+    entries: BTreeMap<&str, &str>,
+) -> Secret {
+    let bytes = |(entry, text): (&str, &str)| (entry.to_owned(), ByteString(text.into()));
     Secret {
-        metadata: meta::meta(inputs, name),
+        metadata: meta::object_meta(inputs, name),
         type_: Some(kind.to_owned()),
-        data: Some(entries.into_iter().map(octets).collect()),
+        data: Some(entries.into_iter().map(bytes).collect()),
         ..Secret::default()
     }
 }

@@ -3,21 +3,21 @@
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta, word};
-use crate::key_server::inputs::Inputs;
+use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta, variant_name};
+use crate::key_server::inputs::KeyServerInputs;
 use crate::{labels, names};
 
 /// Builds the headless Service that gives the key servers DNS names. It publishes unready pods,
 /// because key servers must find each other to become ready.
-pub(super) fn peers(inputs: &Inputs) -> Service {
+pub(super) fn peer_service(inputs: &KeyServerInputs) -> Service {
     Service {
-        metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
         spec: Some(ServiceSpec {
             cluster_ip: Some("None".to_owned()),
             publish_not_ready_addresses: Some(true),
             selector: Some(labels::key_servers(&inputs.group)),
             ports: Some(vec![
-                port("cooperative", "TCP", COOPERATIVE_PORT),
+                port("cooperative", "TCP", RAFT_PORT),
                 port("admin", "TCP", ADMIN_PORT),
                 port("metrics", "TCP", METRICS_PORT),
             ]),
@@ -29,16 +29,16 @@ pub(super) fn peers(inputs: &Inputs) -> Service {
 
 /// Builds the registration Service, a single address for all key servers. Session affinity keeps a
 /// member's traffic to one port on the same key server.
-pub(super) fn register(inputs: &Inputs) -> Service {
+pub(super) fn registration_service(inputs: &KeyServerInputs) -> Service {
     let service = &inputs.key_servers.service;
-    let mut metadata = meta::meta(inputs, names::register_service(&inputs.group));
+    let mut metadata = meta::object_meta(inputs, names::register_service(&inputs.group));
     if !service.annotations.is_empty() {
         metadata.annotations = Some(service.annotations.clone());
     }
     Service {
         metadata,
         spec: Some(ServiceSpec {
-            type_: Some(word(service.service_type)),
+            type_: Some(variant_name(service.service_type)),
             session_affinity: Some("ClientIP".to_owned()),
             selector: Some(labels::key_servers(&inputs.group)),
             ports: Some(vec![

@@ -14,27 +14,27 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::resources::quantities;
-use super::{container, meta, volumes, word};
+use super::{container, meta, variant_name, volumes};
 use crate::fingerprint;
-use crate::key_server::inputs::{Certificate, Inputs};
+use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::labels::from_pairs;
 use crate::{labels, names};
 
 /// The arbitrary non-root UID and GID that key servers run as.
-const USER: i64 = 65_532;
+const NONROOT_UID: i64 = 65_532;
 /// Time in seconds for a key server to transfer leadership and exit.
-const TERMINATION_SECONDS: i64 = 30;
+const TERMINATION_GRACE_SECONDS: i64 = 30;
 /// Version of the pod template. Increment it when a template change requires replacing running key
 /// servers.
 const TEMPLATE_GENERATION: u32 = 1;
 
 /// Builds the StatefulSet with the final desired replica count.
-pub(super) fn build(inputs: &Inputs) -> StatefulSet {
+pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
-        metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
+        metadata: meta::object_meta(inputs, names::key_servers(&inputs.group)),
         spec: Some(StatefulSetSpec {
             service_name: Some(names::key_servers(&inputs.group)),
-            replicas: Some(count(inputs.replicas)),
+            replicas: Some(replica_count(inputs.replicas)),
             // Start all pods at once: they bootstrap the Raft cluster together, so no pod becomes
             // ready alone.
             pod_management_policy: Some("Parallel".to_owned()),
@@ -44,10 +44,10 @@ pub(super) fn build(inputs: &Inputs) -> StatefulSet {
             }),
             selector: meta::selector(inputs),
             template: template(inputs),
-            volume_claim_templates: Some(vec![claim(inputs)]),
+            volume_claim_templates: Some(vec![volume_claim_template(inputs)]),
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
-                    when_deleted: Some(word(inputs.key_servers.storage.retention)),
+                    when_deleted: Some(variant_name(inputs.key_servers.storage.retention)),
                     // Delete the volume on scale-down, so that a removed key server cannot rejoin
                     // with stale state.
                     when_scaled: Some("Delete".to_owned()),
@@ -63,15 +63,15 @@ pub(super) fn build(inputs: &Inputs) -> StatefulSet {
 /// Overrides the replica count of `stateful_set`. Used to remove key servers one at a time.
 pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> StatefulSet {
     if let Some(spec) = &mut stateful_set.spec {
-        spec.replicas = Some(count(replicas));
+        spec.replicas = Some(replica_count(replicas));
     }
     stateful_set
 }
 
 /// Copies the volume claim templates from the `existing` StatefulSet. The field is immutable, so it
 /// changes only when the StatefulSet is recreated.
-pub fn with_claims_of(mut stateful_set: StatefulSet, present: &StatefulSet) -> StatefulSet {
-    let claims = present
+pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSet) -> StatefulSet {
+    let claims = existing
         .spec
         .as_ref()
         .and_then(|spec| spec.volume_claim_templates.clone());
@@ -85,18 +85,18 @@ pub fn with_claims_of(mut stateful_set: StatefulSet, present: &StatefulSet) -> S
 /// replaced.
 ///
 /// The hash does not cover the rendered template, so an operator upgrade alone replaces no pod.
-pub fn template_hash(inputs: &Inputs) -> String {
+pub fn template_hash(inputs: &KeyServerInputs) -> String {
     let key_servers = &inputs.key_servers;
-    let mut said = vec![
+    let mut hashed = vec![
         json!(TEMPLATE_GENERATION),
         json!(inputs.image),
         json!(inputs.port),
         json!(inputs.nat_traversal_port),
         match &inputs.certificate {
             None => json!(null),
-            Some(Certificate::Internal) => json!(""),
+            Some(IkeCertificateSource::Internal) => json!(""),
             // The "trust" marker distinguishes these pods from pods that trust only the user's CAs.
-            Some(Certificate::Secret(name)) => json!([name, "trust"]),
+            Some(IkeCertificateSource::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),
         json!(key_servers.priority_class_name),
@@ -106,29 +106,29 @@ pub fn template_hash(inputs: &Inputs) -> String {
     ];
     // Hash the collector only if set, to preserve the hash of versions without tracing.
     if let Some(collector) = &inputs.traces {
-        said.push(json!(collector.endpoint));
-        let authorities = collector.authorities.iter();
-        said.extend(authorities.map(|name| json!({ "collectorAuthorities": name })));
+        hashed.push(json!(collector.endpoint));
+        let ca_bundle = collector.ca_config_map.iter();
+        hashed.extend(ca_bundle.map(|name| json!({ "collectorAuthorities": name })));
     }
     // Hash the pull secrets, so that adding a secret recreates pods that cannot pull their image.
     if !inputs.image_pull_secrets.is_empty() {
-        said.push(json!(inputs.image_pull_secrets));
+        hashed.push(json!(inputs.image_pull_secrets));
     }
     // Hash only a non-default log level, to preserve the hash of versions without this setting.
     if key_servers.log_level != LogLevel::default() {
-        said.push(json!({ "log": key_servers.log_level }));
+        hashed.push(json!({ "log": key_servers.log_level }));
     }
-    fingerprint::of(&said)
+    fingerprint::hash_hex(&hashed)
 }
 
-fn count(replicas: usize) -> i32 {
+fn replica_count(replicas: usize) -> i32 {
     i32::try_from(replicas).unwrap_or(i32::MAX)
 }
 
-fn template(inputs: &Inputs) -> PodTemplateSpec {
+fn template(inputs: &KeyServerInputs) -> PodTemplateSpec {
     let key_servers = &inputs.key_servers;
     let mut pod_labels = key_servers.pod_metadata.labels.clone();
-    pod_labels.extend(labels::of_group(&inputs.group));
+    pod_labels.extend(labels::for_group(&inputs.group));
     pod_labels.extend(labels::key_servers(&inputs.group));
     let mut annotations = key_servers.pod_metadata.annotations.clone();
     annotations.insert(labels::TEMPLATE_HASH.to_owned(), template_hash(inputs));
@@ -143,17 +143,17 @@ fn template(inputs: &Inputs) -> PodTemplateSpec {
             automount_service_account_token: Some(false),
             enable_service_links: Some(false),
             image_pull_secrets: image_pull_secrets(inputs),
-            termination_grace_period_seconds: Some(TERMINATION_SECONDS),
+            termination_grace_period_seconds: Some(TERMINATION_GRACE_SECONDS),
             priority_class_name: key_servers.priority_class_name.clone(),
             node_selector: (!key_servers.placement.node_selector.is_empty())
                 .then(|| key_servers.placement.node_selector.clone()),
             tolerations: tolerations(inputs),
-            topology_spread_constraints: Some(spread(inputs)),
+            topology_spread_constraints: Some(spread_constraints(inputs)),
             security_context: Some(PodSecurityContext {
                 run_as_non_root: Some(true),
-                run_as_user: Some(USER),
-                run_as_group: Some(USER),
-                fs_group: Some(USER),
+                run_as_user: Some(NONROOT_UID),
+                run_as_group: Some(NONROOT_UID),
+                fs_group: Some(NONROOT_UID),
                 fs_group_change_policy: Some("OnRootMismatch".to_owned()),
                 seccomp_profile: Some(SeccompProfile {
                     type_: "RuntimeDefault".to_owned(),
@@ -173,19 +173,19 @@ fn template(inputs: &Inputs) -> PodTemplateSpec {
     }
 }
 
-fn image_pull_secrets(inputs: &Inputs) -> Option<Vec<LocalObjectReference>> {
+fn image_pull_secrets(inputs: &KeyServerInputs) -> Option<Vec<LocalObjectReference>> {
     let names = inputs.image_pull_secrets.iter().cloned();
     let references: Vec<_> = names.map(|name| LocalObjectReference { name }).collect();
     (!references.is_empty()).then_some(references)
 }
 
-fn tolerations(inputs: &Inputs) -> Option<Vec<Toleration>> {
+fn tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
     let tolerations = &inputs.key_servers.placement.tolerations;
     let convert = |toleration: &crds::v1alpha1::Toleration| Toleration {
         key: toleration.key.clone(),
-        operator: Some(word(toleration.operator)),
+        operator: Some(variant_name(toleration.operator)),
         value: toleration.value.clone(),
-        effect: toleration.effect.map(word),
+        effect: toleration.effect.map(variant_name),
         toleration_seconds: None,
     };
     (!tolerations.is_empty()).then(|| tolerations.iter().map(convert).collect())
@@ -193,17 +193,17 @@ fn tolerations(inputs: &Inputs) -> Option<Vec<Toleration>> {
 
 /// Returns the group's topology spread constraints. The default is a best-effort spread across
 /// nodes.
-fn spread(inputs: &Inputs) -> Vec<TopologySpreadConstraint> {
+fn spread_constraints(inputs: &KeyServerInputs) -> Vec<TopologySpreadConstraint> {
     let convert = |spread: &TopologySpread| TopologySpreadConstraint {
         topology_key: spread.topology_key.clone(),
         max_skew: spread.max_skew,
-        when_unsatisfiable: word(spread.when_unsatisfiable),
+        when_unsatisfiable: variant_name(spread.when_unsatisfiable),
         label_selector: Some(meta::selector(inputs)),
         ..TopologySpreadConstraint::default()
     };
-    let wanted = &inputs.key_servers.placement.topology_spread;
-    if !wanted.is_empty() {
-        return wanted.iter().map(convert).collect();
+    let configured = &inputs.key_servers.placement.topology_spread;
+    if !configured.is_empty() {
+        return configured.iter().map(convert).collect();
     }
     vec![convert(&TopologySpread {
         topology_key: "kubernetes.io/hostname".to_owned(),
@@ -212,12 +212,12 @@ fn spread(inputs: &Inputs) -> Vec<TopologySpreadConstraint> {
     })]
 }
 
-fn claim(inputs: &Inputs) -> PersistentVolumeClaim {
+fn volume_claim_template(inputs: &KeyServerInputs) -> PersistentVolumeClaim {
     let storage = &inputs.key_servers.storage;
     PersistentVolumeClaim {
         metadata: ObjectMeta {
-            name: Some(names::VOLUME.to_owned()),
-            labels: Some(labels::of_group(&inputs.group)),
+            name: Some(names::STATE_VOLUME.to_owned()),
+            labels: Some(labels::for_group(&inputs.group)),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeClaimSpec {

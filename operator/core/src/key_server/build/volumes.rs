@@ -9,13 +9,13 @@ use super::config::{
     CONFIG_DIRECTORY, IKE_DIRECTORY, SEALING_DIRECTORY, STATE_DIRECTORY, TLS_DIRECTORY,
 };
 use super::secrets::{IKE_CHAIN, IKE_KEY, IKE_TRUST, PRE_SHARED_KEYS, TLS_CERTIFICATE, TLS_KEY};
-use crate::key_server::inputs::{Certificate, Inputs};
+use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::names;
 
 /// File mode of mounted Secrets: readable by the pod's `fsGroup`, but not world-readable.
-const MODE: i32 = 0o440;
+const SECRET_FILE_MODE: i32 = 0o440;
 
-pub(super) fn build(inputs: &Inputs) -> Vec<Volume> {
+pub(super) fn build(inputs: &KeyServerInputs) -> Vec<Volume> {
     let group = &inputs.group;
     let mut volumes = vec![
         Volume {
@@ -26,28 +26,28 @@ pub(super) fn build(inputs: &Inputs) -> Vec<Volume> {
             }),
             ..Volume::default()
         },
-        secret("tls", names::tls_secret(group)),
+        secret_volume("tls", names::tls_secret(group)),
         Volume {
             name: "ike".to_owned(),
             projected: Some(ProjectedVolumeSource {
-                default_mode: Some(MODE),
-                sources: Some(ike(inputs)),
+                default_mode: Some(SECRET_FILE_MODE),
+                sources: Some(ike_projections(inputs)),
             }),
             ..Volume::default()
         },
-        secret("sealing", names::sealing_secret(group)),
+        secret_volume("sealing", names::sealing_secret(group)),
     ];
-    volumes.extend(authorities(inputs).map(|(volume, _)| volume));
+    volumes.extend(collector_ca_volume(inputs).map(|(volume, _)| volume));
     volumes
 }
 
 /// Returns the volume with the trace collector's CA bundle and its mount path, if configured.
-fn authorities(inputs: &Inputs) -> Option<(Volume, &'static str)> {
-    inputs.traces.as_ref()?.volume("collector")
+fn collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, &'static str)> {
+    inputs.traces.as_ref()?.ca_volume("collector")
 }
 
 /// Returns the container's volume mounts. The state volume has the name of its claim template.
-pub(super) fn mounts(inputs: &Inputs) -> Vec<VolumeMount> {
+pub(super) fn mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
         mount_path: path.to_owned(),
@@ -55,23 +55,23 @@ pub(super) fn mounts(inputs: &Inputs) -> Vec<VolumeMount> {
         ..VolumeMount::default()
     };
     let mut mounts = vec![
-        mount(names::VOLUME, STATE_DIRECTORY, false),
+        mount(names::STATE_VOLUME, STATE_DIRECTORY, false),
         mount("config", CONFIG_DIRECTORY, true),
         mount("tls", TLS_DIRECTORY, true),
         mount("ike", IKE_DIRECTORY, true),
         mount("sealing", SEALING_DIRECTORY, true),
     ];
-    let authorities = authorities(inputs);
-    mounts.extend(authorities.map(|(volume, path)| mount(&volume.name, path, true)));
+    let collector_ca = collector_ca_volume(inputs);
+    mounts.extend(collector_ca.map(|(volume, path)| mount(&volume.name, path, true)));
     mounts
 }
 
-fn secret(name: &str, secret: String) -> Volume {
+fn secret_volume(name: &str, secret: String) -> Volume {
     Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret),
-            default_mode: Some(MODE),
+            default_mode: Some(SECRET_FILE_MODE),
             ..SecretVolumeSource::default()
         }),
         ..Volume::default()
@@ -83,7 +83,7 @@ fn secret(name: &str, secret: String) -> Volume {
 /// The files come from the operator's Secret. A user-provided certificate and key come from the
 /// user's Secret instead, mapped to the file names that the key server expects. The trust bundle is
 /// always in the operator's Secret, where the operator merges its own CAs with the user's.
-fn ike(inputs: &Inputs) -> Vec<VolumeProjection> {
+fn ike_projections(inputs: &KeyServerInputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
         secret: Some(SecretProjection {
             name,
@@ -97,21 +97,21 @@ fn ike(inputs: &Inputs) -> Vec<VolumeProjection> {
         path: path.to_owned(),
         mode: None,
     };
-    let own = names::ike_secret(&inputs.group);
+    let operator_secret = names::ike_secret(&inputs.group);
     match &inputs.certificate {
-        Some(Certificate::Secret(given)) => {
+        Some(IkeCertificateSource::Secret(user_secret)) => {
             let mut files = vec![item(IKE_TRUST, IKE_TRUST)];
             if inputs.pre_shared_keys.is_some() {
                 files.push(item(PRE_SHARED_KEYS, PRE_SHARED_KEYS));
             }
             let certificate = vec![item(TLS_CERTIFICATE, IKE_CHAIN), item(TLS_KEY, IKE_KEY)];
             vec![
-                projection(own, Some(files)),
-                projection(given.clone(), Some(certificate)),
+                projection(operator_secret, Some(files)),
+                projection(user_secret.clone(), Some(certificate)),
             ]
         }
-        Some(Certificate::Internal) => vec![projection(own, None)],
-        None if inputs.pre_shared_keys.is_some() => vec![projection(own, None)],
+        Some(IkeCertificateSource::Internal) => vec![projection(operator_secret, None)],
+        None if inputs.pre_shared_keys.is_some() => vec![projection(operator_secret, None)],
         None => Vec::new(),
     }
 }

@@ -3,81 +3,92 @@
 
 use crds::v1alpha1::WithoutQuorum;
 
-use super::status_inputs::{Facts, Host};
-use super::{PROVISIONING, was_formed};
-use crate::conditions::{Finding, Holds};
-use crate::key_server::observed::Problem;
+use super::status_inputs::{GroupStatusInputs, KeyServerHost};
+use super::{PROVISIONING, was_bootstrapped};
+use crate::conditions::{ConditionStatus, ConditionUpdate};
+use crate::key_server::observed::PodProblem;
 
 /// Condition type: the group has key servers with the quorum needed to rekey.
 pub const KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
 
-fn say(holds: Holds, reason: &'static str, message: impl Into<String>) -> Finding {
-    Finding::new(KEY_SERVERS_AVAILABLE, holds, reason, message)
+fn condition(
+    status: ConditionStatus,
+    reason: &'static str,
+    message: impl Into<String>,
+) -> ConditionUpdate {
+    ConditionUpdate::new(KEY_SERVERS_AVAILABLE, status, reason, message)
 }
 
-pub(super) fn key_servers_available(facts: &Facts<'_>) -> Finding {
-    let Some(host) = &facts.host else {
+pub(super) fn key_servers_available(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+    let Some(host) = &inputs.host else {
         let message = "no key servers serve this group";
-        return say(Holds::False, "InvalidReference", message);
+        return condition(ConditionStatus::False, "InvalidReference", message);
     };
-    let Some(cooperation) = host.observed.cooperation(host.group) else {
-        return without_primary(facts, host);
+    let Some(cluster) = host.observed.raft_cluster(host.group) else {
+        return no_primary_condition(inputs, host);
     };
-    let voters = cooperation.voters().count();
-    let reachable = cooperation.reachable_voters(None);
-    let figures = format!(
+    let voters = cluster.voters().count();
+    let reachable = cluster.reachable_voters(None);
+    let summary = format!(
         "{reachable} of {voters} voting key servers are reachable; {} is primary",
-        cooperation.primary_name
+        cluster.primary_name
     );
-    let cut_off = host.observed.cut_off(&cooperation);
-    if !cut_off.is_empty() {
+    let partitioned = host.observed.partitioned_servers(&cluster);
+    if !partitioned.is_empty() {
         let message = format!(
-            "{figures}; {} without a quorum: no new keys are generated there, and {}",
-            cut_off.join(", "),
-            newcomers(facts)
+            "{summary}; {} without a quorum: no new keys are generated there, and {}",
+            partitioned.join(", "),
+            describe_registration_without_quorum(inputs)
         );
-        return say(Holds::True, "KeyServersCutOff", message);
+        return condition(ConditionStatus::True, "KeyServersCutOff", message);
     }
     // A single voter is a deliberate configuration, so it is not reported as a risk.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
-        let message = format!("{figures}; losing one more key server stops rekeys");
-        return say(Holds::True, "QuorumAtRisk", message);
+        let message = format!("{summary}; losing one more key server stops rekeys");
+        return condition(ConditionStatus::True, "QuorumAtRisk", message);
     }
-    say(Holds::True, "QuorumHealthy", figures)
+    condition(ConditionStatus::True, "QuorumHealthy", summary)
 }
 
-fn without_primary(facts: &Facts<'_>, host: &Host<'_>) -> Finding {
+fn no_primary_condition(
+    inputs: &GroupStatusInputs<'_>,
+    host: &KeyServerHost<'_>,
+) -> ConditionUpdate {
     let mut pods = host.observed.pods.values();
-    let trouble = match pods.find_map(|pod| Some((&pod.name, pod.problem.as_ref()?))) {
-        Some((pod, Problem::WaitingForStorage(message))) => {
+    let detail = match pods.find_map(|pod| Some((&pod.name, pod.problem.as_ref()?))) {
+        Some((pod, PodProblem::WaitingForStorage(message))) => {
             let message = format!("{pod}: {message}");
-            return say(Holds::False, "WaitingForStorage", message);
+            return condition(ConditionStatus::False, "WaitingForStorage", message);
         }
-        Some((pod, Problem::Unschedulable(message))) => {
-            return say(Holds::False, "Unschedulable", format!("{pod}: {message}"));
+        Some((pod, PodProblem::Unschedulable(message))) => {
+            return condition(
+                ConditionStatus::False,
+                "Unschedulable",
+                format!("{pod}: {message}"),
+            );
         }
-        Some((pod, Problem::Container(message))) => format!("; {pod}: {message}"),
+        Some((pod, PodProblem::Container(message))) => format!("; {pod}: {message}"),
         None => String::new(),
     };
-    let formed = facts.previous.is_some_and(was_formed);
-    if formed && !host.asked {
+    let bootstrapped = inputs.previous.is_some_and(was_bootstrapped);
+    if bootstrapped && !host.queried {
         let message = "the key servers could not be queried";
-        return say(Holds::Unknown, "NotAsked", message);
+        return condition(ConditionStatus::Unknown, "NotAsked", message);
     }
-    if formed || host.observed.any_formed() {
+    if bootstrapped || host.observed.any_bootstrapped() {
         let message = format!(
-            "no key server is primary{trouble}; no new keys are generated, members keep using their current keys, and {}",
-            newcomers(facts)
+            "no key server is primary{detail}; no new keys are generated, members keep using their current keys, and {}",
+            describe_registration_without_quorum(inputs)
         );
-        return say(Holds::False, "QuorumLost", message);
+        return condition(ConditionStatus::False, "QuorumLost", message);
     }
-    let message = format!("the key servers are starting{trouble}");
-    say(Holds::Unknown, PROVISIONING, message)
+    let message = format!("the key servers are starting{detail}");
+    condition(ConditionStatus::Unknown, PROVISIONING, message)
 }
 
 /// Describes how a key server without a quorum treats new registrations.
-fn newcomers(facts: &Facts<'_>) -> &'static str {
-    match facts.group.spec.registration.without_quorum {
+fn describe_registration_without_quorum(inputs: &GroupStatusInputs<'_>) -> &'static str {
+    match inputs.group.spec.registration.without_quorum {
         WithoutQuorum::Register => "new members get the current keys until they expire",
         WithoutQuorum::Refuse => "new members cannot register",
     }

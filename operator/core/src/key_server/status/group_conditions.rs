@@ -5,14 +5,14 @@ use crds::v1alpha1::KeyProtocol;
 use super::PROVISIONING;
 use super::availability::key_servers_available;
 use super::keys::{keys_current, signing_key_ready};
-use super::status_inputs::Facts;
-use crate::conditions::{Finding, Holds, PAUSED, READY, RECONCILING, STALLED};
-use crate::key_server::rollout::{Step, Waiting};
+use super::status_inputs::GroupStatusInputs;
+use crate::conditions::{ConditionStatus, ConditionUpdate, PAUSED, READY, RECONCILING, STALLED};
+use crate::key_server::rollout::{RolloutStep, WaitReason};
 use crate::key_server::warnings::group_warnings;
-use crate::lists::{first_few, join};
+use crate::lists::{join, join_truncated};
 use crate::names;
 use crate::rejection::{Reason, Rejection};
-use crate::versions::{Told, ahead};
+use crate::versions::{ReportedVersion, describe_newer_members};
 
 /// Condition type: all of the group's SecurityAssociations were accepted into its policy.
 pub const POLICY_ACCEPTED: &str = "PolicyAccepted";
@@ -30,95 +30,114 @@ const SECURITY_REDUCED: &str = "SecurityReduced";
 const NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
 /// Returns all of the group's conditions, starting with `Ready`.
-pub(super) fn all(facts: &Facts<'_>) -> Vec<Finding> {
-    let parts = match facts.group.spec.external_key_servers {
+pub(super) fn compute(inputs: &GroupStatusInputs<'_>) -> Vec<ConditionUpdate> {
+    let parts = match inputs.group.spec.external_key_servers {
         // The operator does not contact external key servers, so it cannot report on them.
         Some(_) => Vec::new(),
         None => vec![
-            key_servers_available(facts),
-            policy_accepted(facts),
-            signing_key_ready(facts),
-            keys_current(facts),
+            key_servers_available(inputs),
+            policy_accepted(inputs),
+            signing_key_ready(inputs),
+            keys_current(inputs),
         ],
     };
-    let stalled = stalled(facts);
+    let stalled = stalled_condition(inputs);
     let message = "the annotation `getvpn.dev/reconcile: paused` is set; rekeys continue, but the operator makes no changes";
-    let paused = Finding::new(PAUSED, true, "ReconcileAnnotation", message);
-    let mut findings = vec![ready(facts, &parts, stalled.as_ref())];
-    findings.extend(parts);
-    findings.extend(reconciling(facts, stalled.is_some()));
-    findings.extend(stalled);
-    findings.extend(facts.paused.then_some(paused));
-    findings.extend(members_ahead(facts));
-    findings.extend(left_behind(facts));
-    findings.extend(security_reduced(facts));
-    findings
+    let paused = ConditionUpdate::new(PAUSED, true, "ReconcileAnnotation", message);
+    let mut updates = vec![ready_condition(inputs, &parts, stalled.as_ref())];
+    updates.extend(parts);
+    updates.extend(reconciling_condition(inputs, stalled.is_some()));
+    updates.extend(stalled);
+    updates.extend(inputs.paused.then_some(paused));
+    updates.extend(members_ahead(inputs));
+    updates.extend(orphaned_pods_condition(inputs));
+    updates.extend(security_reduced(inputs));
+    updates
 }
 
-fn ready(facts: &Facts<'_>, parts: &[Finding], stalled: Option<&Finding>) -> Finding {
-    if facts.paused {
-        return Finding::new(READY, Holds::Unknown, "Paused", "reconciliation is paused");
+fn ready_condition(
+    inputs: &GroupStatusInputs<'_>,
+    parts: &[ConditionUpdate],
+    stalled: Option<&ConditionUpdate>,
+) -> ConditionUpdate {
+    if inputs.paused {
+        return ConditionUpdate::new(
+            READY,
+            ConditionStatus::Unknown,
+            "Paused",
+            "reconciliation is paused",
+        );
     }
-    let first = |holds| parts.iter().find(|part| part.holds == holds);
-    if let Some(fault) = stalled.or(first(Holds::False)) {
-        return Finding::new(READY, false, fault.reason, &fault.message);
+    let first = |status| parts.iter().find(|part| part.status == status);
+    if let Some(failed) = stalled.or(first(ConditionStatus::False)) {
+        return ConditionUpdate::new(READY, false, failed.reason, &failed.message);
     }
-    if let Some(open) = first(Holds::Unknown) {
-        return Finding::new(READY, Holds::Unknown, open.reason, &open.message);
+    if let Some(unknown) = first(ConditionStatus::Unknown) {
+        return ConditionUpdate::new(
+            READY,
+            ConditionStatus::Unknown,
+            unknown.reason,
+            &unknown.message,
+        );
     }
-    if facts.policy_in_force == Some(false) {
+    if inputs.policy_active == Some(false) {
         let message = "the key servers have not applied the group's policy yet";
-        return Finding::new(READY, false, PROVISIONING, message);
+        return ConditionUpdate::new(READY, false, PROVISIONING, message);
     }
-    if let Some(host) = &facts.host
-        && host.observed.ready() < host.replicas
+    if let Some(host) = &inputs.host
+        && host.observed.ready_count() < host.replicas
     {
-        let (ready, wanted) = (host.observed.ready(), host.replicas);
-        let message = format!("{ready} of {wanted} key servers are ready");
-        return Finding::new(READY, false, PROVISIONING, message);
+        let (ready, desired) = (host.observed.ready_count(), host.replicas);
+        let message = format!("{ready} of {desired} key servers are ready");
+        return ConditionUpdate::new(READY, false, PROVISIONING, message);
     }
     // A group that has no members yet still counts as ready.
-    let missing = facts.members.missing;
-    if missing > 0 && missing == facts.members.expected {
+    let missing = inputs.members.missing;
+    if missing > 0 && missing == inputs.members.expected {
         let message = format!(
             "none of {missing} members is registered; `kubectl getvpn diagnose` shows the cause"
         );
-        return Finding::new(READY, false, NO_MEMBER_REGISTERED, message);
+        return ConditionUpdate::new(READY, false, NO_MEMBER_REGISTERED, message);
     }
-    if facts.host.is_none() && facts.group.spec.external_key_servers.is_some() {
+    if inputs.host.is_none() && inputs.group.spec.external_key_servers.is_some() {
         let message = "members register with key servers that the operator does not watch";
-        return Finding::new(READY, true, "ExternalKeyServers", message);
+        return ConditionUpdate::new(READY, true, "ExternalKeyServers", message);
     }
-    Finding::new(READY, true, "Ready", "the group is served")
+    ConditionUpdate::new(READY, true, "Ready", "the group is served")
 }
 
-fn policy_accepted(facts: &Facts<'_>) -> Finding {
-    if let Some(first) = facts.refusals.first() {
-        return Finding::new(POLICY_ACCEPTED, false, reason(first), words(facts.refusals));
+fn policy_accepted(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+    if let Some(first) = inputs.group_rejections.first() {
+        return ConditionUpdate::new(
+            POLICY_ACCEPTED,
+            false,
+            condition_reason(first),
+            format_rejections(inputs.group_rejections),
+        );
     }
-    if let Some(message) = &facts.policy_refused {
-        return Finding::new(POLICY_ACCEPTED, false, "PolicyRejected", message.clone());
+    if let Some(message) = &inputs.policy_rejection {
+        return ConditionUpdate::new(POLICY_ACCEPTED, false, "PolicyRejected", message.clone());
     }
-    if let Some(first) = facts.rejections.first() {
+    if let Some(first) = inputs.rejections.first() {
         let message = format!(
             "the policy omits rejected objects: {}",
-            words(facts.rejections)
+            format_rejections(inputs.rejections)
         );
-        return Finding::new(POLICY_ACCEPTED, false, reason(first), message);
+        return ConditionUpdate::new(POLICY_ACCEPTED, false, condition_reason(first), message);
     }
-    let warnings = facts.warnings.iter();
-    let of_objects = warnings.map(|(object, message)| format!("`{object}`: {message}"));
-    let message = facts.policy.as_ref().map_or_else(String::new, |policy| {
+    let warnings = inputs.warnings.iter();
+    let object_warnings = warnings.map(|(object, message)| format!("`{object}`: {message}"));
+    let message = inputs.policy.as_ref().map_or_else(String::new, |policy| {
         let words = std::iter::once(format!("revision {}", policy.revision))
-            .chain(group_warnings(facts.group, facts.members.expected))
-            .chain(of_objects);
+            .chain(group_warnings(inputs.group, inputs.members.expected))
+            .chain(object_warnings);
         join(words, "; ")
     });
-    Finding::new(POLICY_ACCEPTED, true, "Accepted", message)
+    ConditionUpdate::new(POLICY_ACCEPTED, true, "Accepted", message)
 }
 
 /// Maps an object's rejection to the reason of the group's `PolicyAccepted` condition.
-fn reason(rejection: &Rejection) -> &'static str {
+fn condition_reason(rejection: &Rejection) -> &'static str {
     match rejection.reason {
         Reason::LimitExceeded => "TooManyPermitRules",
         other => other.as_str(),
@@ -126,97 +145,113 @@ fn reason(rejection: &Rejection) -> &'static str {
 }
 
 /// Formats up to three rejections, followed by a count of the rest.
-fn words(rejections: &[Rejection]) -> String {
-    const MOST: usize = 3;
-    let word = |rejection: &Rejection| match rejection.kind {
-        "GetVpnGroup" => rejection.fault(),
-        _ => format!("`{}`: {}", rejection.name, rejection.fault()),
+fn format_rejections(rejections: &[Rejection]) -> String {
+    const MAX_LISTED: usize = 3;
+    let describe = |rejection: &Rejection| match rejection.kind {
+        "GetVpnGroup" => rejection.field_message(),
+        _ => format!("`{}`: {}", rejection.name, rejection.field_message()),
     };
-    let more = rejections.len().saturating_sub(MOST);
+    let more = rejections.len().saturating_sub(MAX_LISTED);
     let more = (more > 0).then(|| format!("and {more} more"));
-    join(rejections.iter().take(MOST).map(word).chain(more), "; ")
+    join(
+        rejections.iter().take(MAX_LISTED).map(describe).chain(more),
+        "; ",
+    )
 }
 
 /// Returns the `MembersAhead` condition if a member is newer than a key server. Key servers must
 /// understand every message that a member can send.
-fn members_ahead(facts: &Facts<'_>) -> Option<Finding> {
-    let members = facts.members.versions.iter();
-    let members = members.map(|(name, version)| Told { name, version });
-    let servers = facts.host.as_ref()?.observed.servers.values();
-    let servers = servers.map(|server| Told {
+fn members_ahead(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let members = inputs.members.versions.iter();
+    let members = members.map(|(name, version)| ReportedVersion { name, version });
+    let servers = inputs.host.as_ref()?.observed.servers.values();
+    let servers = servers.map(|server| ReportedVersion {
         name: &server.name,
         version: &server.version,
     });
-    ahead(members, servers)
-        .map(|message| Finding::new(MEMBERS_AHEAD, true, "NewerThanKeyServers", message))
+    describe_newer_members(members, servers)
+        .map(|message| ConditionUpdate::new(MEMBERS_AHEAD, true, "NewerThanKeyServers", message))
 }
 
 /// Returns the `PodsLeftBehind` condition for pods whose GroupMember was deleted or renamed. Such
 /// pods keep receiving new keys.
-fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
-    let pods = facts.members.left_behind.iter();
-    let pods = first_few(pods.map(|pod| format!("`{pod}`")))?;
+fn orphaned_pods_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let pods = inputs.members.orphaned_pods.iter();
+    let pods = join_truncated(pods.map(|pod| format!("`{pod}`")))?;
     let message = format!(
         "no GroupMember selects {pods} any more, but the pods are still members and receive every new key: create a GroupMember with any name that selects them, or restart them (`kubectl rollout restart`), after which they send unencrypted"
     );
-    let finding = Finding::new(PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
-    Some(finding)
+    let update = ConditionUpdate::new(PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
+    Some(update)
 }
 
-fn security_reduced(facts: &Facts<'_>) -> Option<Finding> {
-    let external = facts.group.spec.external_key_servers.as_ref();
+fn security_reduced(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let external = inputs.group.spec.external_key_servers.as_ref();
     if external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi) {
         let message = "the key servers use GDOI: members do not detect replayed packets, and registration has no protection against quantum computers";
-        let finding = Finding::new(SECURITY_REDUCED, true, "GDOIKeyServers", message);
-        return Some(finding);
+        let update = ConditionUpdate::new(SECURITY_REDUCED, true, "GDOIKeyServers", message);
+        return Some(update);
     }
-    let losses = &facts.policy.as_ref()?.gdoi_losses;
+    let losses = &inputs.policy.as_ref()?.gdoi_losses;
     (!losses.is_empty()).then(|| {
         let message = format!("`registration.gdoi` admits GDOI: {}", losses.join("; "));
-        Finding::new(SECURITY_REDUCED, true, "GDOIAdmitted", message)
+        ConditionUpdate::new(SECURITY_REDUCED, true, "GDOIAdmitted", message)
     })
 }
 
-fn stalled(facts: &Facts<'_>) -> Option<Finding> {
-    let stalled = |reason, message: String| Some(Finding::new(STALLED, true, reason, message));
-    if let Some(failure) = &facts.failure {
+fn stalled_condition(inputs: &GroupStatusInputs<'_>) -> Option<ConditionUpdate> {
+    let stalled =
+        |reason, message: String| Some(ConditionUpdate::new(STALLED, true, reason, message));
+    if let Some(failure) = &inputs.failure {
         return stalled(failure.reason, failure.message.clone());
     }
-    if let Some(message) = &facts.policy_refused {
+    if let Some(message) = &inputs.policy_rejection {
         return stalled("PolicyRejected", message.clone());
     }
-    let reference = facts.refusals.iter().find(|it| it.is_of_reference())?;
-    stalled("InvalidReference", reference.fault())
+    let reference = inputs
+        .group_rejections
+        .iter()
+        .find(|it| it.is_invalid_reference())?;
+    stalled("InvalidReference", reference.field_message())
 }
 
-fn reconciling(facts: &Facts<'_>, stalled: bool) -> Option<Finding> {
-    if facts.paused || stalled {
+fn reconciling_condition(inputs: &GroupStatusInputs<'_>, stalled: bool) -> Option<ConditionUpdate> {
+    if inputs.paused || stalled {
         return None;
     }
-    let working = |message: String| Some(Finding::new(RECONCILING, true, PROVISIONING, message));
-    if let Some(message) = &facts.retried {
-        return working(message.clone());
+    let in_progress = |message: String| {
+        Some(ConditionUpdate::new(
+            RECONCILING,
+            true,
+            PROVISIONING,
+            message,
+        ))
+    };
+    if let Some(message) = &inputs.transient_error {
+        return in_progress(message.clone());
     }
-    let host = facts.host.as_ref()?;
-    working(match (host.step, host.growing.first()) {
+    let host = inputs.host.as_ref()?;
+    in_progress(match (host.step, host.expanding_claims.first()) {
         // Only the StatefulSet's Events show why a pod is not created, for example a quota, an
         // admission policy or a missing PriorityClass.
-        (Some(Step::Wait(waiting @ Waiting::Pod(_))), _) => format!(
+        (Some(RolloutStep::Wait(waiting @ WaitReason::Pod(_))), _) => format!(
             "{waiting}; if this persists, see the Events at the end of `kubectl describe statefulset {}`",
             names::key_servers(host.group)
         ),
-        (Some(Step::Wait(waiting)), _) => format!("{waiting}"),
-        (Some(Step::HandOver(ordinal)), _) => {
+        (Some(RolloutStep::Wait(waiting)), _) => format!("{waiting}"),
+        (Some(RolloutStep::TransferLeadership(ordinal)), _) => {
             format!("key server {ordinal} is transferring leadership")
         }
-        (Some(Step::Remove(ordinal)), _) => {
+        (Some(RolloutStep::Remove(ordinal)), _) => {
             format!("key server {ordinal} is leaving the Raft cluster")
         }
-        (Some(Step::Replace { ordinal, .. }), _) => {
+        (Some(RolloutStep::Replace { ordinal, .. }), _) => {
             format!("key server {ordinal} is being replaced")
         }
-        (Some(Step::Rest) | None, Some(claim)) => format!("volume `{claim}` is being expanded"),
-        _ if facts.policy.is_some() && facts.policy_in_force == Some(false) => {
+        (Some(RolloutStep::Done) | None, Some(claim)) => {
+            format!("volume `{claim}` is being expanded")
+        }
+        _ if inputs.policy.is_some() && inputs.policy_active == Some(false) => {
             "sending the policy to the key servers".to_owned()
         }
         _ => return None,

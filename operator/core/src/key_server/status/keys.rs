@@ -2,8 +2,8 @@
 //! keys.
 
 use super::PROVISIONING;
-use super::status_inputs::Facts;
-use crate::conditions::{Finding, Holds};
+use super::status_inputs::GroupStatusInputs;
+use crate::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the rekey signing key is available.
 pub const SIGNING_KEY_READY: &str = "SigningKeyReady";
@@ -17,16 +17,16 @@ pub const KEYS_CURRENT: &str = "KeysCurrent";
 const SENDER_SPACE_LOW_TENTHS: u64 = 9;
 /// Delay in milliseconds after which a late rekey is reported. The delay allows for electing a new
 /// primary.
-const OVERDUE_MS: u64 = 60_000;
+const REKEY_OVERDUE_THRESHOLD_MS: u64 = 60_000;
 
-pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
-    if let Some((reason, message)) = &facts.signing_key_fault {
-        return Finding::new(SIGNING_KEY_READY, false, reason, message.clone());
+pub(super) fn signing_key_ready(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+    if let Some((reason, message)) = &inputs.signing_key_error {
+        return ConditionUpdate::new(SIGNING_KEY_READY, false, reason, message.clone());
     }
-    if let Some(message) = refused(facts) {
-        return Finding::new(SIGNING_KEY_READY, false, KEY_SERVER_MISMATCH, message);
+    if let Some(message) = rejected_peers_message(inputs) {
+        return ConditionUpdate::new(SIGNING_KEY_READY, false, KEY_SERVER_MISMATCH, message);
     }
-    let view = facts.key_server_view();
+    let view = inputs.key_server_view();
     if let Some(key) = view.and_then(|view| view.signing_key.as_ref()) {
         let mut message = format!("{}, {}", key.algorithm, key.fingerprint);
         if let Some(next) = view.and_then(|view| view.next_signing_key.as_ref()) {
@@ -35,56 +35,68 @@ pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
                 next.fingerprint
             );
         }
-        return Finding::new(SIGNING_KEY_READY, true, "Synchronized", message);
+        return ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", message);
     }
     // No primary responded. A signing key does not disappear, so report the previously known key.
-    let previous = facts.previous.filter(|_| view.is_none());
+    let previous = inputs.previous.filter(|_| view.is_none());
     if let Some(key) = previous.and_then(|previous| previous.signing_key.as_ref()) {
-        return Finding::new(SIGNING_KEY_READY, true, "Synchronized", &key.fingerprint);
+        return ConditionUpdate::new(SIGNING_KEY_READY, true, "Synchronized", &key.fingerprint);
     }
     let message = "the key servers generate the signing key when they receive the first policy";
-    Finding::new(SIGNING_KEY_READY, Holds::Unknown, "Generating", message)
+    ConditionUpdate::new(
+        SIGNING_KEY_READY,
+        ConditionStatus::Unknown,
+        "Generating",
+        message,
+    )
 }
 
 /// Returns a message listing the key servers that the Raft cluster rejects, with the reasons.
-fn refused(facts: &Facts<'_>) -> Option<String> {
-    let observed = facts.host.as_ref()?.observed;
-    let words: Vec<String> = observed
-        .refused()
+fn rejected_peers_message(inputs: &GroupStatusInputs<'_>) -> Option<String> {
+    let observed = inputs.host.as_ref()?.observed;
+    let messages: Vec<String> = observed
+        .rejected_peers()
         .map(|peer| format!("`{}` is not admitted: {}", peer.name, peer.reason))
         .collect();
-    (!words.is_empty()).then(|| words.join("; "))
+    (!messages.is_empty()).then(|| messages.join("; "))
 }
 
-pub(super) fn keys_current(facts: &Facts<'_>) -> Finding {
-    let say =
-        |holds: Holds, reason, message: &str| Finding::new(KEYS_CURRENT, holds, reason, message);
-    let Some(view) = facts.key_server_view() else {
+pub(super) fn keys_current(inputs: &GroupStatusInputs<'_>) -> ConditionUpdate {
+    let condition = |status: ConditionStatus, reason, message: &str| {
+        ConditionUpdate::new(KEYS_CURRENT, status, reason, message)
+    };
+    let Some(view) = inputs.key_server_view() else {
         let message = "no primary key server could be queried";
-        return say(Holds::Unknown, PROVISIONING, message);
+        return condition(ConditionStatus::Unknown, PROVISIONING, message);
     };
     if view.keys_left_ms == Some(0) {
         let message = "the last traffic key has expired, so members drop protected traffic; see the primary key server's log for the cause";
-        return say(Holds::False, "RekeyOverdue", message);
+        return condition(ConditionStatus::False, "RekeyOverdue", message);
     }
-    if view.rekey_overdue_ms > OVERDUE_MS {
+    if view.rekey_overdue_ms > REKEY_OVERDUE_THRESHOLD_MS {
         let message = "the next rekey is overdue; see the primary key server's log for the cause";
-        return say(Holds::False, "RekeyOverdue", message);
+        return condition(ConditionStatus::False, "RekeyOverdue", message);
     }
     let used = view.sender_ids_used.saturating_mul(10);
     let capacity = view.sender_ids_capacity;
     if capacity > 0 && used >= capacity.saturating_mul(SENDER_SPACE_LOW_TENTHS) {
         let message = "90% of the Sender-IDs are used; a new epoch begins when they are all used";
-        return say(Holds::True, "SenderSpaceLow", message);
+        return condition(ConditionStatus::True, "SenderSpaceLow", message);
     }
     match &view.last_rekey {
-        Some(last) if !last.complete => {
-            say(Holds::True, "RekeyInProgress", "a rekey is in progress")
-        }
-        Some(last) if last.acknowledged.is_some_and(|some| some < last.addressed) => {
+        Some(last) if !last.complete => condition(
+            ConditionStatus::True,
+            "RekeyInProgress",
+            "a rekey is in progress",
+        ),
+        Some(last)
+            if last
+                .acknowledged
+                .is_some_and(|acked| acked < last.addressed) =>
+        {
             let message = "not every member acknowledged the last rekey; members that missed it will re-register before their keys expire";
-            say(Holds::True, "AcknowledgementsMissing", message)
+            condition(ConditionStatus::True, "AcknowledgementsMissing", message)
         }
-        _ => say(Holds::True, "Current", "rekeys are on schedule"),
+        _ => condition(ConditionStatus::True, "Current", "rekeys are on schedule"),
     }
 }

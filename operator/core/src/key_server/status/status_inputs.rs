@@ -8,14 +8,14 @@ use crds::v1alpha1::{EvictedStatus, GetVpnGroup, GetVpnGroupStatus, MemberSelect
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::group_member::pods::MemberPod;
-use crate::key_server::observed::Observed;
-use crate::key_server::rollout::Step;
-use crate::policy::Summary;
+use crate::key_server::observed::ObservedKeyServers;
+use crate::key_server::rollout::RolloutStep;
+use crate::policy::PolicySummary;
 use crate::rejection::Rejection;
 
 /// The inputs for computing a GetVpnGroup's status.
 #[derive(Clone, Debug)]
-pub struct Facts<'a> {
+pub struct GroupStatusInputs<'a> {
     pub group: &'a GetVpnGroup,
     /// The group's currently stored status.
     pub previous: Option<&'a GetVpnGroupStatus>,
@@ -23,28 +23,28 @@ pub struct Facts<'a> {
     /// Whether a user has paused reconciliation of the group.
     pub paused: bool,
     /// The rejections that invalidate the whole group. Empty if the group is valid.
-    pub refusals: &'a [Rejection],
+    pub group_rejections: &'a [Rejection],
     /// The rejected SecurityAssociations of an otherwise valid group.
     pub rejections: &'a [Rejection],
     /// Warnings about rules, such as rules that never match, as `(object name, message)`.
     pub warnings: &'a [(String, String)],
     /// A summary of the policy built from the accepted objects.
-    pub policy: Option<Summary>,
+    pub policy: Option<PolicySummary>,
     /// Whether `policy` is active on the key servers. `None` if they could not be queried.
-    pub policy_in_force: Option<bool>,
+    pub policy_active: Option<bool>,
     /// The error with which the key servers rejected the policy.
-    pub policy_refused: Option<String>,
+    pub policy_rejection: Option<String>,
     /// The key servers that serve the group. `None` if the hosting group does not exist or has no
     /// key servers.
-    pub host: Option<Host<'a>>,
-    pub members: Members,
+    pub host: Option<KeyServerHost<'a>>,
+    pub members: MemberCounts,
     /// A permanent failure, which retrying cannot fix.
-    pub failure: Option<Failure>,
+    pub failure: Option<PermanentFailure>,
     /// A transient error from this reconciliation, which will be retried.
-    pub retried: Option<String>,
+    pub transient_error: Option<String>,
     /// The condition reason and message if the signing key from the user's Secret could not be
     /// applied.
-    pub signing_key_fault: Option<(&'static str, String)>,
+    pub signing_key_error: Option<(&'static str, String)>,
     /// The pod selectors of the group's GroupMembers.
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
     /// The evicted members according to the key servers. `None` if the key servers did not report
@@ -56,23 +56,23 @@ pub struct Facts<'a> {
 
 /// The key servers that serve a group.
 #[derive(Clone, Debug)]
-pub struct Host<'a> {
+pub struct KeyServerHost<'a> {
     /// Name of the group that owns the key servers.
     pub group: &'a str,
     /// Desired number of key servers.
     pub replicas: usize,
-    pub observed: &'a Observed,
+    pub observed: &'a ObservedKeyServers,
     /// The current rollout step. `None` if another group manages the key servers.
-    pub step: Option<&'a Step>,
+    pub step: Option<&'a RolloutStep>,
     /// Names of the PersistentVolumeClaims whose volumes are still being expanded.
-    pub growing: Vec<String>,
+    pub expanding_claims: Vec<String>,
     /// Whether the operator was able to query the key servers. If not, missing responses do not
     /// indicate a failure.
-    pub asked: bool,
+    pub queried: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub struct MemberCounts {
     /// Number of pods with a sidecar for this group, plus registered members outside the cluster.
     pub expected: usize,
     /// Number of member pods that are registered.
@@ -86,17 +86,17 @@ pub struct Members {
     /// Number of registered members per key server name.
     pub by_key_server: BTreeMap<String, usize>,
     /// Names of the registered pods that no GroupMember selects any more.
-    pub left_behind: Vec<String>,
+    pub orphaned_pods: Vec<String>,
     /// The version that each pod's member reported, by pod name.
     pub versions: BTreeMap<String, String>,
     /// The namespaces that participate in the group.
     pub namespaces: BTreeSet<String>,
 }
 
-impl Members {
+impl MemberCounts {
     /// Adds a member pod to the counts. `report` is the pod's latest report, which may be older
     /// than `registered`.
-    pub fn count(
+    pub fn add_pod(
         &mut self,
         pod: &MemberPod,
         registered: bool,
@@ -107,7 +107,7 @@ impl Members {
         let image = pod.sidecar_image.as_deref();
         self.expected += 1;
         self.registered += usize::from(registered);
-        self.missing += usize::from(!registered && !pod.is_new(now));
+        self.missing += usize::from(!registered && !pod.is_starting(now));
         self.outdated += usize::from(image.is_some_and(|image| image != sidecar_image));
         if let Some(report) = report {
             self.fail_closed_active += usize::from(!registered && report.fail_closed_active);
@@ -118,7 +118,7 @@ impl Members {
 
 /// A reconciliation failure that retrying cannot fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct PermanentFailure {
     /// Reason of the condition `Stalled`: `InvalidReference`, `InvalidValue`, `NameTaken`,
     /// `PolicyRejected`, `QuotaExceeded` or `StorageRejected`.
     pub reason: &'static str,
@@ -126,7 +126,7 @@ pub struct Failure {
     pub message: String,
 }
 
-impl Facts<'_> {
+impl GroupStatusInputs<'_> {
     /// Returns the group's status as reported by the primary key server.
     pub fn key_server_view(&self) -> Option<&GroupStatus> {
         let (_, primary) = self.host.as_ref()?.observed.primary()?;

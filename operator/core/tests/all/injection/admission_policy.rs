@@ -2,11 +2,14 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
-use operator_core::injection::{ADMISSION_POLICIES, Decision, defect};
+use operator_core::injection::{ADMISSION_POLICIES, Decision, find_sidecar_defect};
 use operator_core::selection::pod_selectors;
 use serde_json::{Value, json};
 
-use super::{judge, judge_among, objects, on_node, operations, patched, phone, template};
+use super::{
+    apply_patch, decide_pod, decide_pod_with, expect_patch, node_placement_objects, objects, phone,
+    template,
+};
 
 fn policy(name: &str) -> Value {
     let documents: Vec<Value> =
@@ -21,10 +24,10 @@ fn policy(name: &str) -> Value {
 
 /// Evaluates one CEL expression. The library's evaluator for whole policies cannot be used, because
 /// it renames keys that contain a slash, such as labels and annotations.
-fn evaluate(expression: &Value, given: &[(&str, Value)]) -> cel::Value {
+fn evaluate(expression: &Value, bindings: &[(&str, Value)]) -> cel::Value {
     let text = expression.as_str().expect("an expression");
     let mut context = cel::Context::default().with_all();
-    for (name, value) in given {
+    for (name, value) in bindings {
         context.add_variable(*name, value).expect("plain data");
     }
     let program = cel::Program::compile(text).unwrap_or_else(|error| panic!("{error}: {text}"));
@@ -33,10 +36,10 @@ fn evaluate(expression: &Value, given: &[(&str, Value)]) -> cel::Value {
 }
 
 /// Returns the messages of the failed validations, or `None` if the policy does not match the pod.
-fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<Vec<String>> {
+fn violations(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<Vec<String>> {
     let selectors = pod_selectors(member, "voice");
     let group = json!({ "status": { "podSelectors": selectors } });
-    let mut given = vec![("object", pod.clone()), ("params", group)];
+    let mut bindings = vec![("object", pod.clone()), ("params", group)];
     let list = |field: &str| {
         policy["spec"][field]
             .as_array()
@@ -44,27 +47,27 @@ fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<
             .unwrap_or_default()
     };
     let is_true = |value: cel::Value| match value {
-        cel::Value::Bool(holds) => holds,
+        cel::Value::Bool(passes) => passes,
         other => panic!("not a boolean: {other:?}"),
     };
-    let concerns = |entry: &Value| is_true(evaluate(&entry["expression"], &given));
-    if !list("matchConditions").iter().all(concerns) {
+    let condition_matches = |entry: &Value| is_true(evaluate(&entry["expression"], &bindings));
+    if !list("matchConditions").iter().all(condition_matches) {
         return None;
     }
-    given.push(("variables", json!({})));
+    bindings.push(("variables", json!({})));
     for entry in list("variables") {
-        let value = evaluate(&entry["expression"], &given);
-        let (_, variables) = given.last_mut().expect("just added");
+        let value = evaluate(&entry["expression"], &bindings);
+        let (_, variables) = bindings.last_mut().expect("just added");
         let name = entry["name"].as_str().expect("a name");
         variables[name] = value.json().expect("plain data");
     }
-    let holds = |entry: &Value| is_true(evaluate(&entry["expression"], &given));
+    let passes = |entry: &Value| is_true(evaluate(&entry["expression"], &bindings));
     let failed = list("validations")
         .into_iter()
-        .filter(|entry| !holds(entry));
+        .filter(|entry| !passes(entry));
     let message = |entry: Value| match entry["message"].as_str() {
         Some(message) => message.to_owned(),
-        None => match evaluate(&entry["messageExpression"], &given) {
+        None => match evaluate(&entry["messageExpression"], &bindings) {
             cel::Value::String(message) => message.to_string(),
             other => panic!("not a string: {other:?}"),
         },
@@ -72,33 +75,36 @@ fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<
     Some(failed.map(message).collect())
 }
 
-fn injected() -> Value {
-    patched(&phone(), &operations(judge(&phone(), &template())))
+fn injected_pod() -> Value {
+    apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())))
 }
 
 #[test]
-fn an_intact_sidecar_passes_and_other_pods_are_no_concern() {
+fn accepts_intact_sidecar_and_ignores_other_pods() {
     let policy = policy("getvpn-intact-sidecar");
-    assert_eq!(verdict(&policy, &injected(), None), Some(vec![]));
-    assert_eq!(verdict(&policy, &phone(), None), None);
+    assert_eq!(violations(&policy, &injected_pod(), None), Some(vec![]));
+    assert_eq!(violations(&policy, &phone(), None), None);
     let mut bare = phone();
     bare["metadata"]
         .as_object_mut()
         .expect("a map")
         .remove("labels");
-    assert_eq!(verdict(&policy, &bare, None), None);
+    assert_eq!(violations(&policy, &bare, None), None);
 }
 
 #[test]
-fn a_pod_that_names_its_group_members_is_refused_without_a_sidecar_unless_the_webhook_lets_it_in() {
+fn rejects_annotated_pod_without_sidecar_unless_exempt() {
     let policy = policy("getvpn-intact-sidecar");
-    let mut named = phone();
-    named["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": " files" });
-    let messages = verdict(&policy, &named, None).expect("the policy matches");
+    let mut annotated = phone();
+    annotated["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": " files" });
+    let messages = violations(&policy, &annotated, None).expect("the policy matches");
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(messages[0].contains("has no sidecar"), "{messages:?}");
-    let whole = patched(&named, &operations(judge(&named, &template())));
-    assert_eq!(verdict(&policy, &whole, None), Some(vec![]));
+    let intact = apply_patch(
+        &annotated,
+        &expect_patch(decide_pod(&annotated, &template())),
+    );
+    assert_eq!(violations(&policy, &intact, None), Some(vec![]));
 
     let changes: [fn(&mut Value); 5] = [
         |pod| pod["metadata"]["annotations"]["getvpn.dev/group-members"] = json!(" , "),
@@ -108,14 +114,14 @@ fn a_pod_that_names_its_group_members_is_refused_without_a_sidecar_unless_the_we
         |pod| pod["metadata"]["labels"]["getvpn.dev/role"] = json!("key-server"),
     ];
     for change in changes {
-        let mut pod = named.clone();
+        let mut pod = annotated.clone();
         change(&mut pod);
-        assert_eq!(verdict(&policy, &pod, None), None, "{pod}");
+        assert_eq!(violations(&policy, &pod, None), None, "{pod}");
     }
 }
 
 #[test]
-fn each_damage_is_refused_with_its_own_message_as_the_webhook_does() {
+fn rejects_each_sidecar_defect_like_the_webhook() {
     let policy = policy("getvpn-intact-sidecar");
     let sidecar = "/spec/initContainers/0";
     let cases: [(&str, &str, Value); 6] = [
@@ -138,33 +144,33 @@ fn each_damage_is_refused_with_its_own_message_as_the_webhook_does() {
         ("capability NET_ADMIN", "securityContext", Value::Null),
         ("startupProbe", "startupProbe", Value::Null),
     ];
-    for (word, place, value) in cases {
-        let mut pod = injected();
+    for (expected, path, value) in cases {
+        let mut pod = injected_pod();
         let container = pod.pointer(sidecar).cloned().expect("a sidecar");
-        if place.starts_with('/') {
-            let at = pod.pointer_mut(place).expect("the path exists");
-            *at = value;
-            if let Some(list) = at.as_array_mut() {
+        if path.starts_with('/') {
+            let target = pod.pointer_mut(path).expect("the path exists");
+            *target = value;
+            if let Some(list) = target.as_array_mut() {
                 for entry in list.iter_mut().filter(|entry| **entry == json!("sidecar")) {
                     *entry = container.clone();
                 }
             }
         } else {
             let container = pod.pointer_mut(sidecar).expect("a sidecar");
-            container.as_object_mut().expect("a map").remove(place);
+            container.as_object_mut().expect("a map").remove(path);
         }
-        let messages = verdict(&policy, &pod, None).expect("the pod is annotated as injected");
-        assert_eq!(messages.len(), 1, "{word}: {messages:?}");
-        assert!(messages[0].contains(word), "{word}: {messages:?}");
+        let messages = violations(&policy, &pod, None).expect("the pod is annotated as injected");
+        assert_eq!(messages.len(), 1, "{expected}: {messages:?}");
+        assert!(messages[0].contains(expected), "{expected}: {messages:?}");
         assert!(
-            defect(&pod).is_some(),
-            "{word}: the webhook also detects the defect"
+            find_sidecar_defect(&pod).is_some(),
+            "{expected}: the webhook also detects the defect"
         );
     }
 }
 
 #[test]
-fn a_chosen_pod_without_a_sidecar_is_refused_even_when_no_webhook_was_asked() {
+fn rejects_selected_pod_that_bypassed_the_webhook() {
     let policy = policy("getvpn-members-have-a-sidecar");
     let objects = objects();
     let by_name = |name: &str| {
@@ -175,29 +181,29 @@ fn a_chosen_pod_without_a_sidecar_is_refused_even_when_no_webhook_was_asked() {
         member.expect("a member")
     };
     let phones = by_name("phones");
-    let messages = verdict(&policy, &phone(), Some(phones)).expect("the policy matches");
+    let messages = violations(&policy, &phone(), Some(phones)).expect("the policy matches");
     assert_eq!(messages.len(), 1);
     assert!(messages[0].contains("GroupMember `phones`"), "{messages:?}");
-    assert_eq!(verdict(&policy, &injected(), Some(phones)), None);
+    assert_eq!(violations(&policy, &injected_pod(), Some(phones)), None);
     // A pod is not selected if its label differs or the GroupMember has no selector.
     let mut fax = phone();
     fax["metadata"]["labels"] = json!({ "app": "fax" });
-    assert_eq!(verdict(&policy, &fax, Some(phones)), Some(vec![]));
+    assert_eq!(violations(&policy, &fax, Some(phones)), Some(vec![]));
     assert_eq!(
-        verdict(&policy, &phone(), Some(by_name("files"))),
+        violations(&policy, &phone(), Some(by_name("files"))),
         Some(vec![])
     );
     // An empty selector matches all pods, as in the webhook.
     let mut all = phones.clone();
     all.spec.pod_selector = Some(crds::v1alpha1::PodSelector::default());
     assert_eq!(
-        verdict(&policy, &fax, Some(&all)).map(|messages| messages.len()),
+        violations(&policy, &fax, Some(&all)).map(|messages| messages.len()),
         Some(1)
     );
 }
 
 #[test]
-fn pods_that_the_webhook_lets_in_without_a_sidecar_pass() {
+fn accepts_pods_that_the_webhook_exempts() {
     let policy = policy("getvpn-members-have-a-sidecar");
     let objects = objects();
     let changes: [fn(&mut Value); 4] = [
@@ -210,49 +216,50 @@ fn pods_that_the_webhook_lets_in_without_a_sidecar_pass() {
         let mut pod = phone();
         change(&mut pod);
         assert!(matches!(
-            judge(&pod, &template()),
+            decide_pod(&pod, &template()),
             Decision::Skip { .. } | Decision::NotSelected
         ));
-        assert_eq!(verdict(&policy, &pod, Some(&objects.members[0])), None);
+        assert_eq!(violations(&policy, &pod, Some(&objects.members[0])), None);
     }
 }
 
 #[test]
-fn a_pod_with_a_member_on_its_node_passes_if_it_can_run_on_no_other_and_keeps_it() {
-    let objects = on_node();
+fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
+    let objects = node_placement_objects();
     let member = objects.members.first();
-    let pod = patched(
+    let pod = apply_patch(
         &phone(),
-        &operations(judge_among(&phone(), &template(), &objects)),
+        &expect_patch(decide_pod_with(&phone(), &template(), &objects)),
     );
     let intact = policy("getvpn-intact-sidecar");
-    let chosen = policy("getvpn-members-have-a-sidecar");
-    assert_eq!(verdict(&intact, &pod, None), Some(vec![]));
-    assert_eq!(verdict(&chosen, &pod, member), None);
+    let selected = policy("getvpn-members-have-a-sidecar");
+    assert_eq!(violations(&intact, &pod, None), Some(vec![]));
+    assert_eq!(violations(&selected, &pod, member), None);
     let mut anywhere = pod.clone();
     anywhere["spec"]["nodeSelector"] = json!({});
     assert_eq!(
-        verdict(&intact, &anywhere, None)
+        violations(&intact, &anywhere, None)
             .expect("the policy matches")
             .len(),
         1
     );
     assert_eq!(
-        verdict(&chosen, &anywhere, member)
+        violations(&selected, &anywhere, member)
             .expect("the policy matches")
             .len(),
         1
     );
 
     let stays = policy("getvpn-node-members-stay");
-    let may = |after: &Value| {
-        let given = [("oldObject", pod.clone()), ("object", after.clone())];
-        evaluate(&stays["spec"]["validations"][0]["expression"], &given) == cel::Value::Bool(true)
+    let allows_update = |after: &Value| {
+        let bindings = [("oldObject", pod.clone()), ("object", after.clone())];
+        evaluate(&stays["spec"]["validations"][0]["expression"], &bindings)
+            == cel::Value::Bool(true)
     };
-    assert!(may(&pod));
+    assert!(allows_update(&pod));
     let mut without = pod.clone();
     without["metadata"]["annotations"] = json!({});
-    assert!(!may(&without));
+    assert!(!allows_update(&without));
     without["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
-    assert!(may(&without), "the pod has opted out");
+    assert!(allows_update(&without), "the pod has opted out");
 }

@@ -1,21 +1,24 @@
 //! Tests which pods are injected, and the messages for pods that are not.
 
 use operator_core::injection::{
-    Decision, OperatorIdentity, Reason, TunDevice, defect, joining, leaving,
+    Decision, OperatorIdentity, Reason, TunDevice, find_sidecar_defect, join_patch, leave_patch,
 };
 use operator_core::traces::Collector;
 use serde_json::{Value, json};
 
-use super::{catalog, judge, judge_among, objects, on_node, operations, patched, phone, template};
+use super::{
+    apply_patch, catalog, decide_pod, decide_pod_with, expect_patch, node_placement_objects,
+    objects, phone, template,
+};
 
-fn refusal(pod: &Value) -> (Reason, String) {
-    match judge(pod, &template()) {
-        Decision::Refuse(notice) => (notice.reason, notice.message),
+fn expect_rejection(pod: &Value) -> (Reason, String) {
+    match decide_pod(pod, &template()) {
+        Decision::Reject(failure) => (failure.reason, failure.message),
         other => panic!("not rejected: {other:?}"),
     }
 }
 
-fn named(members: &str) -> Value {
+fn annotated_pod(members: &str) -> Value {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({});
     pod["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": members });
@@ -23,15 +26,18 @@ fn named(members: &str) -> Value {
 }
 
 #[test]
-fn a_pod_that_no_member_chooses_is_left_alone() {
+fn ignores_unselected_pod() {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({ "app": "fax" });
-    assert_eq!(judge(&pod, &template()), Decision::NotSelected);
-    assert_eq!(judge(&named(" , "), &template()), Decision::NotSelected);
+    assert_eq!(decide_pod(&pod, &template()), Decision::NotSelected);
+    assert_eq!(
+        decide_pod(&annotated_pod(" , "), &template()),
+        Decision::NotSelected
+    );
 }
 
 #[test]
-fn a_pod_that_opts_out_and_a_key_server_are_left_alone() {
+fn ignores_opted_out_pod_and_key_server() {
     for (label, value) in [
         ("getvpn.dev/inject", "disabled"),
         ("getvpn.dev/role", "key-server"),
@@ -39,37 +45,42 @@ fn a_pod_that_opts_out_and_a_key_server_are_left_alone() {
         let mut pod = phone();
         pod["metadata"]["labels"][label] = json!(value);
         pod["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "nobody" });
-        assert_eq!(judge(&pod, &template()), Decision::NotSelected, "{label}");
+        assert_eq!(
+            decide_pod(&pod, &template()),
+            Decision::NotSelected,
+            "{label}"
+        );
     }
 }
 
 #[test]
-fn an_annotation_that_names_nobody_is_refused_with_the_name() {
-    let Decision::Refuse(notice) = judge(&named("files, phnoes"), &template()) else {
+fn rejects_annotation_with_unknown_group_member() {
+    let Decision::Reject(failure) = decide_pod(&annotated_pod("files, phnoes"), &template()) else {
         panic!("not rejected")
     };
-    assert_eq!(notice.reason, Reason::UnknownGroupMember);
-    assert!(notice.message.contains("`phnoes`"), "{}", notice.message);
-    assert_eq!(notice.members, ["files"]);
+    assert_eq!(failure.reason, Reason::UnknownGroupMember);
+    assert!(failure.message.contains("`phnoes`"), "{}", failure.message);
+    assert_eq!(failure.members, ["files"]);
 }
 
 #[test]
-fn what_cannot_be_a_name_is_not_repeated_to_others() {
-    let Decision::Refuse(notice) = judge(&named("files,call 555 now"), &template()) else {
+fn does_not_echo_invalid_names() {
+    let Decision::Reject(failure) = decide_pod(&annotated_pod("files,call 555 now"), &template())
+    else {
         panic!("not rejected")
     };
-    assert!(notice.message.contains("`?`"), "{}", notice.message);
+    assert!(failure.message.contains("`?`"), "{}", failure.message);
 }
 
 #[test]
-fn a_member_of_a_group_that_is_not_there_is_refused() {
-    let (reason, message) = refusal(&named("lost"));
+fn rejects_member_of_missing_group() {
+    let (reason, message) = expect_rejection(&annotated_pod("lost"));
     assert_eq!(reason, Reason::GroupNotFound);
     assert!(message.contains("GetVpnGroup `nowhere`"), "{message}");
 }
 
 #[test]
-fn members_that_contradict_each_other_are_refused_and_both_are_named() {
+fn rejects_conflicting_members_and_names_both() {
     for (members, parts) in [
         ("files,open", ["`files` and `open`", "spec.failureMode"]),
         (
@@ -83,7 +94,7 @@ fn members_that_contradict_each_other_are_refused_and_both_are_named() {
             ["`clash` and `data`", "rule `wide` overlaps rule `a`"],
         ),
     ] {
-        let (reason, message) = refusal(&named(members));
+        let (reason, message) = expect_rejection(&annotated_pod(members));
         assert_eq!(reason, Reason::ConflictingMembers, "{members}");
         for part in parts {
             assert!(message.contains(part), "{members}: {message}");
@@ -92,8 +103,8 @@ fn members_that_contradict_each_other_are_refused_and_both_are_named() {
 }
 
 #[test]
-fn groups_whose_rules_are_apart_go_together() {
-    let injected = judge(&named("files,phones"), &template());
+fn allows_groups_with_disjoint_rules() {
+    let injected = decide_pod(&annotated_pod("files,phones"), &template());
     let Decision::Inject(injection) = injected else {
         panic!("{injected:?}")
     };
@@ -102,73 +113,81 @@ fn groups_whose_rules_are_apart_go_together() {
 }
 
 #[test]
-fn a_pod_in_the_network_of_its_node_is_let_in_and_marked_once() {
+fn skips_host_network_pod_and_labels_it_once() {
     let mut pod = phone();
     pod["spec"]["hostNetwork"] = json!(true);
-    let Decision::Skip { notice, patch } = judge(&pod, &template()) else {
+    let Decision::Skip {
+        notice: failure,
+        patch,
+    } = decide_pod(&pod, &template())
+    else {
         panic!("not skipped")
     };
-    assert_eq!(notice.reason, Reason::HostNetwork);
+    assert_eq!(failure.reason, Reason::HostNetwork);
     assert!(
-        notice.message.contains("GroupMember phones"),
+        failure.message.contains("GroupMember phones"),
         "{}",
-        notice.message
+        failure.message
     );
     // The pod is selected by label and has no annotation, but the failure still names its
     // GroupMember.
-    assert_eq!(notice.members, ["phones"]);
-    let marked = patched(&pod, &patch);
+    assert_eq!(failure.members, ["phones"]);
+    let marked = apply_patch(&pod, &patch);
     assert_eq!(marked["metadata"]["labels"]["getvpn.dev/role"], "outsider");
     assert_eq!(marked["spec"], pod["spec"]);
-    let Decision::Skip { patch, .. } = judge(&marked, &template()) else {
+    let Decision::Skip { patch, .. } = decide_pod(&marked, &template()) else {
         panic!("not skipped")
     };
     assert_eq!(patch, []);
 }
 
 #[test]
-fn a_mirror_pod_is_let_in_as_it_is() {
+fn skips_mirror_pod_without_patch() {
     let mut pod = phone();
     pod["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "1" });
-    let Decision::Skip { notice, patch } = judge(&pod, &template()) else {
+    let Decision::Skip {
+        notice: failure,
+        patch,
+    } = decide_pod(&pod, &template())
+    else {
         panic!("not skipped")
     };
-    assert_eq!((notice.reason, patch), (Reason::MirrorPod, vec![]));
+    assert_eq!((failure.reason, patch), (Reason::MirrorPod, vec![]));
 }
 
 #[test]
-fn a_pod_for_windows_is_refused_with_the_way_out() {
+fn rejects_windows_pod_and_suggests_opt_out() {
     for spec in [
         json!({ "os": { "name": "windows" }, "containers": [] }),
         json!({ "nodeSelector": { "kubernetes.io/os": "windows" }, "containers": [] }),
     ] {
         let mut pod = phone();
         pod["spec"] = spec;
-        let (reason, message) = refusal(&pod);
+        let (reason, message) = expect_rejection(&pod);
         assert_eq!(reason, Reason::Windows);
         assert!(message.contains("getvpn.dev/inject: disabled"), "{message}");
     }
 }
 
 #[test]
-fn a_name_the_sidecar_needs_may_not_be_taken() {
+fn rejects_reserved_container_and_volume_names() {
     let mut container = phone();
     container["spec"]["containers"][0]["name"] = json!("getvpn");
     let mut volume = phone();
     volume["spec"]["volumes"] = json!([{ "name": "getvpn-state", "emptyDir": {} }]);
     for pod in [container, volume] {
-        assert_eq!(refusal(&pod).0, Reason::NameTaken);
+        assert_eq!(expect_rejection(&pod).0, Reason::NameTaken);
     }
 }
 
 #[test]
-fn no_other_container_mounts_what_is_the_sidecars_alone() {
-    let whole = patched(&phone(), &operations(judge(&phone(), &template())));
-    for pod in [phone(), whole] {
+fn rejects_application_mount_of_sidecar_volume() {
+    let intact = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())));
+    for pod in [phone(), intact] {
         for volume in ["getvpn-state", "getvpn-enrolment", "getvpn-psk-data"] {
             let mut pod = pod.clone();
             pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }, { "name": volume, "mountPath": "/stolen" }]);
-            let (reason, message) = refusal(&pod);
+            let (reason, message) = expect_rejection(&pod);
             assert_eq!(reason, Reason::NameTaken);
             assert!(
                 message.contains(volume) && message.contains("`app`"),
@@ -179,7 +198,7 @@ fn no_other_container_mounts_what_is_the_sidecars_alone() {
 }
 
 #[test]
-fn no_pod_takes_part_by_the_group_member_of_a_gateway() {
+fn rejects_pod_that_references_gateway_group_member() {
     let mut objects = super::objects().clone();
     let again = objects.members.iter_mut();
     let mut again = again.filter(|member| member.metadata.name.as_deref() == Some("again"));
@@ -192,32 +211,33 @@ fn no_pod_takes_part_by_the_group_member_of_a_gateway() {
         "lastTransitionTime": "2030-01-01T00:00:00Z",
     }] }))
     .expect("a status");
-    let Decision::Refuse(notice) = judge_among(&named("again"), &template(), &objects) else {
+    let Decision::Reject(failure) = decide_pod_with(&annotated_pod("again"), &template(), &objects)
+    else {
         panic!("not rejected")
     };
     assert!(
-        notice
+        failure
             .message
             .contains("`again`, which belongs to a gateway"),
         "{}",
-        notice.message
+        failure.message
     );
 }
 
 #[test]
-fn members_are_told_how_to_know_the_operator() {
+fn passes_operator_identity_to_sidecar() {
     let template = operator_core::injection::Template {
         operator: Some(OperatorIdentity {
             name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
-            authorities: vec!["aa".to_owned(), "bb".to_owned()],
+            ca_fingerprints: vec!["aa".to_owned(), "bb".to_owned()],
         }),
         ..template()
     };
-    let pod = patched(&phone(), &operations(judge(&phone(), &template)));
+    let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
     let environment = &pod["spec"]["initContainers"][0]["env"];
     let mut variables = environment.as_array().expect("a list").iter();
-    let authorities = variables.find(|it| it["name"] == "GETVPN_OPERATOR_AUTHORITIES");
-    assert_eq!(authorities.expect("set")["value"], "aa,bb");
+    let ca_fingerprints = variables.find(|it| it["name"] == "GETVPN_OPERATOR_AUTHORITIES");
+    assert_eq!(ca_fingerprints.expect("set")["value"], "aa,bb");
     let name = variables.find(|it| it["name"] == "GETVPN_OPERATOR_NAME");
     assert_eq!(
         name.expect("set")["value"],
@@ -226,16 +246,16 @@ fn members_are_told_how_to_know_the_operator() {
 }
 
 #[test]
-fn what_is_no_pod_is_refused_and_never_half_done() {
-    for (place, value) in [
+fn rejects_malformed_pod() {
+    for (pointer, value) in [
         ("/metadata/labels", json!([])),
         ("/metadata/labels", json!({ "app": 1 })),
         ("/metadata/annotations", json!("text")),
     ] {
         let mut pod = phone();
         pod["metadata"]["annotations"] = json!({});
-        *pod.pointer_mut(place).expect("the path exists") = value;
-        assert_eq!(refusal(&pod).0, Reason::Malformed, "{place}");
+        *pod.pointer_mut(pointer).expect("the path exists") = value;
+        assert_eq!(expect_rejection(&pod).0, Reason::Malformed, "{pointer}");
     }
     for spec in [
         json!({ "initContainers": {} }),
@@ -245,15 +265,20 @@ fn what_is_no_pod_is_refused_and_never_half_done() {
     ] {
         let mut pod = phone();
         pod["spec"] = spec;
-        assert_eq!(refusal(&pod).0, Reason::Malformed, "{}", pod["spec"]);
+        assert_eq!(
+            expect_rejection(&pod).0,
+            Reason::Malformed,
+            "{}",
+            pod["spec"]
+        );
     }
 }
 
 #[test]
-fn a_damaged_sidecar_is_refused_part_by_part() {
-    let whole = patched(&phone(), &operations(judge(&phone(), &template())));
-    assert_eq!(judge(&whole, &template()), Decision::AlreadyInjected);
-    assert_eq!(defect(&whole), None);
+fn rejects_each_sidecar_defect() {
+    let intact = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())));
+    assert_eq!(decide_pod(&intact, &template()), Decision::AlreadyInjected);
+    assert_eq!(find_sidecar_defect(&intact), None);
     type Damage = (&'static str, fn(&mut Value));
     let damage: [Damage; 5] = [
         ("restartPolicy", |pod| {
@@ -285,23 +310,23 @@ fn a_damaged_sidecar_is_refused_part_by_part() {
             list.insert(0, json!({ "name": "early" }));
         }),
     ];
-    for (word, damage) in damage {
-        let mut pod = whole.clone();
+    for (expected, damage) in damage {
+        let mut pod = intact.clone();
         damage(&mut pod);
-        let (reason, message) = refusal(&pod);
+        let (reason, message) = expect_rejection(&pod);
         assert_eq!(reason, Reason::SidecarAltered);
-        assert!(message.contains(word), "{message}");
-        assert!(defect(&pod).is_some());
+        assert!(message.contains(expected), "{message}");
+        assert!(find_sidecar_defect(&pod).is_some());
     }
 }
 
 #[test]
-fn a_sidecar_that_another_webhook_removed_is_put_back_with_what_is_missing_of_the_rest() {
-    let whole = patched(&phone(), &operations(judge(&phone(), &template())));
-    let mut stripped = whole.clone();
+fn restores_sidecar_removed_by_another_webhook() {
+    let intact = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template())));
+    let mut stripped = intact.clone();
     stripped["spec"]["initContainers"] = json!([]);
-    let again = patched(&stripped, &operations(judge(&stripped, &template())));
-    assert_eq!(again, whole);
+    let again = apply_patch(&stripped, &expect_patch(decide_pod(&stripped, &template())));
+    assert_eq!(again, intact);
 }
 
 #[test]
@@ -314,7 +339,7 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
         (TunDevice::Runtime, Value::Null),
     ] {
         let template = operator_core::injection::Template { tun, ..template() };
-        let pod = patched(&phone(), &operations(judge(&phone(), &template)));
+        let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
         let container = &pod["spec"]["initContainers"][0];
         assert_eq!(container["resources"]["limits"]["example.com/tun"], limit);
         assert!(
@@ -325,26 +350,26 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
 }
 
 #[test]
-fn a_collector_of_traces_is_told_to_sidecars_with_the_pod_they_are_in() {
+fn configures_trace_collector_and_pod_attributes() {
     let template = operator_core::injection::Template {
         traces: Some(Collector {
             endpoint: "https://collector:4318".to_owned(),
-            authorities: Some("trusted".to_owned()),
+            ca_config_map: Some("trusted".to_owned()),
         }),
         ..template()
     };
-    let pod = patched(&phone(), &operations(judge(&phone(), &template)));
+    let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
     let environment = pod["spec"]["initContainers"][0]["env"].as_array().cloned();
     let environment = environment.expect("a list");
-    let place = |name: &str| environment.iter().position(|it| it["name"] == name);
-    let endpoint = place("OTEL_EXPORTER_OTLP_ENDPOINT").expect("set");
+    let index_of = |name: &str| environment.iter().position(|it| it["name"] == name);
+    let endpoint = index_of("OTEL_EXPORTER_OTLP_ENDPOINT").expect("set");
     assert_eq!(environment[endpoint]["value"], "https://collector:4318");
-    let who = place("OTEL_RESOURCE_ATTRIBUTES").expect("set");
+    let attributes = index_of("OTEL_RESOURCE_ATTRIBUTES").expect("set");
     assert_eq!(
-        environment[who]["value"],
+        environment[attributes]["value"],
         "k8s.namespace.name=$(GETVPN_POD_NAMESPACE),k8s.pod.name=$(GETVPN_POD_NAME)"
     );
-    let file = place("SSL_CERT_FILE").expect("set");
+    let file = index_of("SSL_CERT_FILE").expect("set");
     let file = environment[file]["value"].as_str().expect("a path");
     let mounts = pod["spec"]["initContainers"][0]["volumeMounts"].as_array();
     let mounted = mounts.into_iter().flatten().find(|mount| {
@@ -357,12 +382,15 @@ fn a_collector_of_traces_is_told_to_sidecars_with_the_pod_they_are_in() {
     let source = &volume.expect("a volume")["configMap"];
     assert_eq!(*source, json!({ "name": "trusted", "optional": true }));
     // Kubernetes expands `$(NAME)` only for variables that are defined earlier in the list.
-    assert!(place("GETVPN_POD_NAMESPACE") < Some(who) && place("GETVPN_POD_NAME") < Some(who));
+    assert!(
+        index_of("GETVPN_POD_NAMESPACE") < Some(attributes)
+            && index_of("GETVPN_POD_NAME") < Some(attributes)
+    );
 }
 
 #[test]
-fn people_are_warned_of_an_open_pod_in_short_words() {
-    let Decision::Inject(injection) = judge(&named("open"), &template()) else {
+fn fail_open_warning_fits_length_limit() {
+    let Decision::Inject(injection) = decide_pod(&annotated_pod("open"), &template()) else {
         panic!("not injected")
     };
     assert_eq!(injection.warnings.len(), 1);
@@ -380,12 +408,12 @@ fn people_are_warned_of_an_open_pod_in_short_words() {
 }
 
 #[test]
-fn a_pod_that_requests_the_token_of_its_sidecar_is_refused() {
+fn rejects_pod_that_requests_enrolment_token() {
     let mut pod = phone();
     let token =
         json!({ "serviceAccountToken": { "audience": "getvpn.dev/enrolment", "path": "token" } });
     pod["spec"]["volumes"] = json!([{ "name": "own", "projected": { "sources": [token] } }]);
-    let (_, message) = refusal(&pod);
+    let (_, message) = expect_rejection(&pod);
     assert!(
         message.starts_with("volume `own` requests a token"),
         "{message}"
@@ -393,23 +421,26 @@ fn a_pod_that_requests_the_token_of_its_sidecar_is_refused() {
 }
 
 #[test]
-fn a_pod_with_a_user_namespace_needs_a_device_that_is_not_mounted() {
+fn user_namespace_pod_cannot_use_host_path_tun_device() {
     let mut pod = phone();
     pod["spec"]["hostUsers"] = json!(false);
-    let (reason, message) = refusal(&pod);
+    let (reason, message) = expect_rejection(&pod);
     assert_eq!(reason, Reason::UserNamespace);
     assert!(message.contains("injection.tunDevice"), "{message}");
     let mut template = template();
     template.tun = TunDevice::Runtime;
-    assert!(matches!(judge(&pod, &template), Decision::Inject(_)));
+    assert!(matches!(decide_pod(&pod, &template), Decision::Inject(_)));
 }
 
 #[test]
-fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there_is_an_agent() {
-    let objects = on_node();
+fn node_placement_keeps_containers_and_requires_node_agent() {
+    let objects = node_placement_objects();
     let mut pod = phone();
     pod["spec"]["nodeSelector"] = json!({ "disk": "fast" });
-    let after = patched(&pod, &operations(judge_among(&pod, &template(), &objects)));
+    let after = apply_patch(
+        &pod,
+        &expect_patch(decide_pod_with(&pod, &template(), &objects)),
+    );
     for list in ["containers", "volumes"] {
         assert_eq!(after["spec"][list], pod["spec"][list], "{list}");
     }
@@ -425,67 +456,67 @@ fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there
         after["metadata"]["annotations"]["getvpn.dev/node-member"],
         r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#
     );
-    let again = judge_among(&after, &template(), &objects);
+    let again = decide_pod_with(&after, &template(), &objects);
     assert_eq!(again, Decision::AlreadyInjected);
     // The webhook does not trust a pod-supplied annotation and overwrites it.
     let mut altered = after.clone();
     altered["metadata"]["annotations"]["getvpn.dev/node-member"] = json!("{}");
-    let mended = operations(judge_among(&altered, &template(), &objects));
-    assert_eq!(patched(&altered, &mended), after);
+    let repair = expect_patch(decide_pod_with(&altered, &template(), &objects));
+    assert_eq!(apply_patch(&altered, &repair), after);
 
-    let none = operator_core::injection::Template {
+    let without_agents = operator_core::injection::Template {
         node_agents: false,
         ..template()
     };
-    let Decision::Refuse(notice) = judge_among(&pod, &none, &objects) else {
+    let Decision::Reject(failure) = decide_pod_with(&pod, &without_agents, &objects) else {
         panic!("the pod must be rejected without node agents");
     };
-    assert_eq!(notice.reason, Reason::NoNodeAgent);
+    assert_eq!(failure.reason, Reason::NoNodeAgent);
 }
 
 #[test]
-fn a_running_pod_joins_as_a_new_one_would_and_leaves_only_when_it_opts_out() {
+fn running_pod_joins_like_new_pod_and_leaves_only_on_opt_out() {
     let typed = |pod: &Value| serde_json::from_value(pod.clone()).expect("a pod");
     let merged = |pod: &Value, patch: Option<Value>| {
         let mut pod = pod.clone();
         json_patch::merge(&mut pod, &patch.expect("a change"));
         pod
     };
-    let placed = on_node();
-    let join = |pod: &Value| joining(&typed(pod), &catalog(&placed), &template());
+    let placed = node_placement_objects();
+    let join = |pod: &Value| join_patch(&typed(pod), &catalog(&placed), &template());
     let mut member = merged(&phone(), join(&phone()));
-    let new = patched(
+    let new = apply_patch(
         &phone(),
-        &operations(judge_among(&phone(), &template(), &placed)),
+        &expect_patch(decide_pod_with(&phone(), &template(), &placed)),
     );
     assert_eq!(member["metadata"], new["metadata"]);
     assert_eq!(member["spec"], phone()["spec"]);
 
-    let sidecar = joining(&typed(&phone()), &catalog(objects()), &template());
+    let sidecar = join_patch(&typed(&phone()), &catalog(objects()), &template());
     assert_eq!(sidecar, None, "no container can be added");
-    let mut of_node = phone();
-    of_node["spec"]["hostNetwork"] = json!(true);
-    assert_eq!(join(&of_node), None);
+    let mut host_network = phone();
+    host_network["spec"]["hostNetwork"] = json!(true);
+    assert_eq!(join(&host_network), None);
 
     member["metadata"]["labels"]["app"] = json!("fax");
     assert_eq!(
-        leaving(&typed(&member)),
+        leave_patch(&typed(&member)),
         None,
         "an unselected pod must remain a member"
     );
     member["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
-    let left = merged(&member, leaving(&typed(&member)));
+    let left = merged(&member, leave_patch(&typed(&member)));
     let labels = json!({ "app": "fax", "getvpn.dev/inject": "disabled" });
     assert_eq!(left["metadata"]["labels"], labels);
     assert_eq!(left["metadata"]["annotations"], json!({}));
-    assert_eq!(leaving(&typed(&left)), None);
+    assert_eq!(leave_patch(&typed(&left)), None);
 }
 
 #[test]
 fn the_readiness_probe_uses_http_only_if_the_kubelet_may_reach_the_pod() {
     let probe = |objects: &crds::Manifests| {
-        let decision = judge_among(&phone(), &template(), objects);
-        let pod = patched(&phone(), &operations(decision));
+        let decision = decide_pod_with(&phone(), &template(), objects);
+        let pod = apply_patch(&phone(), &expect_patch(decision));
         pod["spec"]["initContainers"][0]["readinessProbe"].clone()
     };
     assert_eq!(probe(objects())["httpGet"]["path"], "/readyz");

@@ -5,44 +5,44 @@
 
 use serde_json::{Value, json};
 
-use super::{judge, operations, phone, template};
+use super::{decide_pod, expect_patch, phone, template};
 
-fn check(name: &str, pod: &Value) {
-    let operations = operations(judge(pod, &template()));
-    let mut found = serde_json::to_string_pretty(&operations).expect("plain data");
-    found.push('\n');
+fn assert_matches_golden(name: &str, pod: &Value) {
+    let operations = expect_patch(decide_pod(pod, &template()));
+    let mut actual = serde_json::to_string_pretty(&operations).expect("plain data");
+    actual.push('\n');
     let file = format!(
         "{}/tests/all/injection/golden/{name}.json",
         env!("CARGO_MANIFEST_DIR")
     );
     if std::env::var_os("GETVPN_BLESS").is_some() {
-        std::fs::write(&file, &found).expect("writable");
+        std::fs::write(&file, &actual).expect("writable");
     }
     let golden = std::fs::read_to_string(&file).unwrap_or_default();
-    assert_eq!(found, golden, "{file}");
+    assert_eq!(actual, golden, "{file}");
 }
 
 #[test]
-fn a_plain_pod_gets_lists_and_maps_it_does_not_have() {
+fn creates_missing_lists_and_maps() {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({ "app": "phone" });
-    check("plain", &pod);
+    assert_matches_golden("plain", &pod);
 }
 
 #[test]
-fn a_full_pod_keeps_what_it_has_in_its_place() {
+fn preserves_existing_lists_and_maps() {
     let mut pod = phone();
     let evictable = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
     pod["metadata"]["annotations"] = json!({ "example.com/a": "b", evictable: "data" });
     pod["spec"]["initContainers"] = json!([{ "name": "migrate", "image": "migrate:1" }]);
     pod["spec"]["volumes"] = json!([{ "name": "data", "emptyDir": {} }]);
     pod["spec"]["automountServiceAccountToken"] = json!(false);
-    check("full", &pod);
+    assert_matches_golden("full", &pod);
 }
 
 #[test]
-fn a_pod_in_two_groups_gets_the_key_of_one_and_the_settings_of_both() {
+fn pod_in_two_groups_gets_psk_volume_and_merged_settings() {
     let mut pod = phone();
     pod["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "files" });
-    check("two-groups", &pod);
+    assert_matches_golden("two-groups", &pod);
 }

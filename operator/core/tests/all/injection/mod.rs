@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use crate::support::{association, group, load, member, permit};
 use crds::Manifests;
 use crds::v1alpha1::Resources;
-use operator_core::injection::{Addition, Catalog, Decision, Template, TunDevice, decide};
+use operator_core::injection::{AddOperation, Catalog, Decision, Template, TunDevice, decide};
 use serde_json::{Value, json};
 
 /// Returns the injection template that all tests use.
@@ -31,11 +31,11 @@ pub(crate) fn template() -> Template {
 /// Returns the shared fixtures: two groups with disjoint rules, GroupMembers that select by label
 /// or only by annotation, and conflicting objects.
 pub(crate) fn objects() -> &'static Manifests {
-    static OBJECTS: LazyLock<Manifests> = LazyLock::new(read);
+    static OBJECTS: LazyLock<Manifests> = LazyLock::new(load_objects);
     &OBJECTS
 }
 
-fn read() -> Manifests {
+fn load_objects() -> Manifests {
     load(
         &[
             group("voice", 1, ""),
@@ -72,17 +72,17 @@ pub(crate) fn catalog(objects: &Manifests) -> Catalog<'_> {
 }
 
 /// Returns the injection decision for `pod` with the default [`objects`].
-pub(crate) fn judge(pod: &Value, template: &Template) -> Decision {
-    judge_among(pod, template, objects())
+pub(crate) fn decide_pod(pod: &Value, template: &Template) -> Decision {
+    decide_pod_with(pod, template, objects())
 }
 
 /// Returns the injection decision for `pod` with the given `objects`.
-pub(crate) fn judge_among(pod: &Value, template: &Template, objects: &Manifests) -> Decision {
+pub(crate) fn decide_pod_with(pod: &Value, template: &Template, objects: &Manifests) -> Decision {
     decide(pod, &catalog(objects), template)
 }
 
 /// Applies `operations` to `pod` with an independent JSON Patch implementation.
-pub(crate) fn patched(pod: &Value, operations: &[Addition]) -> Value {
+pub(crate) fn apply_patch(pod: &Value, operations: &[AddOperation]) -> Value {
     let operations: json_patch::Patch =
         serde_json::from_value(json!(operations)).expect("a JSON patch");
     let mut pod = pod.clone();
@@ -91,7 +91,7 @@ pub(crate) fn patched(pod: &Value, operations: &[Addition]) -> Value {
 }
 
 /// Returns the patch of an `Inject` decision. Panics on any other decision.
-pub(crate) fn operations(decision: Decision) -> Vec<Addition> {
+pub(crate) fn expect_patch(decision: Decision) -> Vec<AddOperation> {
     match decision {
         Decision::Inject(injection) => injection.patch,
         other => panic!("no injection: {other:?}"),
@@ -99,7 +99,7 @@ pub(crate) fn operations(decision: Decision) -> Vec<Addition> {
 }
 
 /// Returns a group whose GroupMember selects [`phone`] and has `placement: Node`.
-pub(crate) fn on_node() -> Manifests {
+pub(crate) fn node_placement_objects() -> Manifests {
     let placed = "  placement: Node\n  podSelector: { matchLabels: { app: phone } }\n";
     load(
         &[

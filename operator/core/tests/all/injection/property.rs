@@ -7,7 +7,7 @@ use operator_core::labels;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::{judge, operations, patched, template};
+use super::{apply_patch, decide_pod, expect_patch, template};
 
 /// Generates arbitrary JSON values of limited depth.
 fn any_value() -> impl Strategy<Value = Value> {
@@ -84,8 +84,8 @@ fn pods() -> impl Strategy<Value = Value> {
 
 /// Removes everything that injection added from `after`. The result must equal `before`, including
 /// list order.
-fn without_sidecar(mut after: Value, before: &Value) -> Value {
-    let ours = |value: &Value| {
+fn strip_injection(mut after: Value, before: &Value) -> Value {
+    let is_injected = |value: &Value| {
         value["name"]
             .as_str()
             .is_some_and(|name| name.starts_with("getvpn"))
@@ -94,7 +94,7 @@ fn without_sidecar(mut after: Value, before: &Value) -> Value {
         let Some(values) = after["spec"][list].as_array_mut() else {
             continue;
         };
-        values.retain(|value| !ours(value));
+        values.retain(|value| !is_injected(value));
         if before["spec"].get(list).is_none() {
             after["spec"].as_object_mut().expect("a map").remove(list);
         }
@@ -118,27 +118,27 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn injecting_twice_changes_nothing_the_second_time(pod in pods()) {
-        let once = patched(&pod, &operations(judge(&pod, &template())));
-        prop_assert_eq!(judge(&once, &template()), Decision::AlreadyInjected);
+    fn injection_is_idempotent(pod in pods()) {
+        let once = apply_patch(&pod, &expect_patch(decide_pod(&pod, &template())));
+        prop_assert_eq!(decide_pod(&once, &template()), Decision::AlreadyInjected);
     }
 
     #[test]
-    fn the_same_pod_always_gives_the_same_octets(pod in pods()) {
-        let first = serde_json::to_vec(&operations(judge(&pod, &template()))).expect("plain data");
-        let second = serde_json::to_vec(&operations(judge(&pod, &template()))).expect("plain data");
+    fn patch_is_deterministic(pod in pods()) {
+        let first = serde_json::to_vec(&expect_patch(decide_pod(&pod, &template()))).expect("plain data");
+        let second = serde_json::to_vec(&expect_patch(decide_pod(&pod, &template()))).expect("plain data");
         prop_assert_eq!(first, second);
     }
 
     #[test]
     fn every_field_survives_and_the_sidecar_comes_first(pod in pods()) {
-        let after = patched(&pod, &operations(judge(&pod, &template())));
+        let after = apply_patch(&pod, &expect_patch(decide_pod(&pod, &template())));
         prop_assert_eq!(&after["spec"]["initContainers"][0]["name"], "getvpn");
-        prop_assert_eq!(without_sidecar(after, &pod), pod);
+        prop_assert_eq!(strip_injection(after, &pod), pod);
     }
 
     #[test]
-    fn any_json_is_judged_without_a_panic(value in any_value()) {
-        let _ = judge(&value, &template());
+    fn arbitrary_json_does_not_panic(value in any_value()) {
+        let _ = decide_pod(&value, &template());
     }
 }

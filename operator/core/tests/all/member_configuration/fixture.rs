@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use crds::Manifests;
-use crds::enrolment::WatchAnswer;
+use crds::enrolment::WatchResponse;
 use crds::services::Services;
-use operator_core::member::Surroundings;
+use operator_core::member::MemberEnvironment;
 use operator_core::member_configuration::{
-    KeyServer, Membership, PodIdentity, Unready, configuration,
+    ConfigNotReady, KeyServer, Membership, PodIdentity, build_pod_config,
 };
 use serde_json::Value;
 
@@ -19,8 +19,8 @@ pub(crate) fn address(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-fn surroundings() -> Surroundings {
-    Surroundings {
+fn environment() -> MemberEnvironment {
+    MemberEnvironment {
         node_addresses: vec![address("192.0.2.1")],
         probe_ports: vec![8080, 9000],
         dns_servers: vec![address("10.96.0.10")],
@@ -40,44 +40,44 @@ fn key_servers() -> Vec<KeyServer> {
         .to_vec()
 }
 
-pub(crate) struct World {
+pub(crate) struct ConfigFixture {
     pub(crate) objects: Manifests,
     pub(crate) key_servers: Vec<KeyServer>,
-    pub(crate) register: Vec<IpAddr>,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) service_addresses: Vec<IpAddr>,
+    pub(crate) environment: MemberEnvironment,
     pub(crate) services: Services,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) receivers: Vec<IpAddr>,
 }
 
-impl World {
+impl ConfigFixture {
     pub(crate) fn new(text: &[String]) -> Self {
         Self {
             objects: load(&text.concat()),
             key_servers: key_servers(),
-            register: vec![address("10.96.0.20")],
-            surroundings: surroundings(),
+            service_addresses: vec![address("10.96.0.20")],
+            environment: environment(),
             services: Services::default(),
             addresses: vec![address("10.244.0.3")],
             receivers: Vec::new(),
         }
     }
 
-    pub(crate) fn built(&self) -> Result<WatchAnswer, Unready> {
+    pub(crate) fn build(&self) -> Result<WatchResponse, ConfigNotReady> {
         let memberships: Vec<Membership<'_>> = self
             .objects
             .members
             .iter()
             .map(|member| {
-                let named = |name: &str| {
+                let find_group = |name: &str| {
                     let mut groups = self.objects.groups.iter();
                     groups
                         .find(|group| group.metadata.name.as_deref() == Some(name))
                         .expect("a group")
                 };
-                let group = named(&member.spec.group_ref.name);
+                let group = find_group(&member.spec.group_ref.name);
                 let host = match &group.spec.key_servers_from {
-                    Some(from) => named(&from.group_ref.name),
+                    Some(from) => find_group(&from.group_ref.name),
                     None => group,
                 };
                 Membership {
@@ -85,7 +85,7 @@ impl World {
                     group,
                     host,
                     key_servers: self.key_servers.clone(),
-                    register: self.register.clone(),
+                    service_addresses: self.service_addresses.clone(),
                     receivers: self.receivers.clone(),
                 }
             })
@@ -95,14 +95,14 @@ impl World {
             namespace: "wan",
             addresses: &self.addresses,
         };
-        configuration(pod, &memberships, &self.surroundings, &self.services)
+        build_pod_config(pod, &memberships, &self.environment, &self.services)
     }
 
     pub(crate) fn document(&self) -> Value {
-        self.built().expect("the inputs are complete").configuration
+        self.build().expect("the inputs are complete").configuration
     }
 }
 
-pub(crate) fn plain() -> World {
-    World::new(&[group("voice", 7, ""), member("phones", "voice", "")])
+pub(crate) fn default_fixture() -> ConfigFixture {
+    ConfigFixture::new(&[group("voice", 7, ""), member("phones", "voice", "")])
 }

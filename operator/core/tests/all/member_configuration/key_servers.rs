@@ -2,21 +2,21 @@
 
 use std::net::IpAddr;
 
-use operator_core::member_configuration::{KeyServer, Unready};
+use operator_core::member_configuration::{ConfigNotReady, KeyServer};
 use serde_json::json;
 
-use super::fixture::{World, address, plain};
+use super::fixture::{ConfigFixture, address, default_fixture};
 use crate::support::{group, member};
 
 // GET VPN row 154
 #[test]
-fn the_order_of_key_servers_is_the_members_else_the_groups_and_the_service_comes_last() {
-    let order = |group_order: &str, own: &str| {
-        let world = World::new(&[
+fn member_order_overrides_group_order_and_service_comes_last() {
+    let order = |group_order: &str, member_order: &str| {
+        let fixture = ConfigFixture::new(&[
             group("voice", 7, group_order).replacen("  keyServers: {}\n", "", 1),
-            member("phones", "voice", own),
+            member("phones", "voice", member_order),
         ]);
-        let document = world.document();
+        let document = fixture.document();
         let servers = document["groups"][0]["keyServers"].as_array().cloned();
         servers
             .expect("a list")
@@ -24,10 +24,10 @@ fn the_order_of_key_servers_is_the_members_else_the_groups_and_the_service_comes
             .map(|server| server.as_str().expect("text").to_owned())
             .collect::<Vec<_>>()
     };
-    let of_group =
+    let group_spec =
         "  keyServers: { registration: { defaultOrder: [1] }, service: { port: 1848 } }\n";
     assert_eq!(
-        order(of_group, ""),
+        order(group_spec, ""),
         [
             "10.244.1.10:1848",
             "10.244.0.10:1848",
@@ -36,7 +36,7 @@ fn the_order_of_key_servers_is_the_members_else_the_groups_and_the_service_comes
         ]
     );
     assert_eq!(
-        order(of_group, "  keyServerOrder: [2, 0]\n"),
+        order(group_spec, "  keyServerOrder: [2, 0]\n"),
         [
             "10.244.2.10:1848",
             "10.244.0.10:1848",
@@ -47,30 +47,34 @@ fn the_order_of_key_servers_is_the_members_else_the_groups_and_the_service_comes
 }
 
 #[test]
-fn the_service_is_named_with_the_one_port_at_which_a_whole_registration_stays() {
-    for (told, port) in [("Auto", 4500), ("Required", 4500), ("Disabled", 1848)] {
-        let world = World::new(&[
+fn service_port_avoids_port_switch_during_registration() {
+    for (nat_traversal, port) in [("Auto", 4500), ("Required", 4500), ("Disabled", 1848)] {
+        let fixture = ConfigFixture::new(&[
             group("voice", 7, "")
                 .replace("keyServers: {}", "keyServers: { service: { port: 1848 } }"),
-            member("phones", "voice", &format!("  natTraversal: {told}\n")),
+            member(
+                "phones",
+                "voice",
+                &format!("  natTraversal: {nat_traversal}\n"),
+            ),
         ]);
-        let document = world.document();
+        let document = fixture.document();
         let servers = &document["groups"][0]["keyServers"];
-        assert_eq!(servers[2], "10.244.2.10:1848", "{told}");
-        assert_eq!(servers[3], format!("10.96.0.20:{port}"), "{told}");
+        assert_eq!(servers[2], "10.244.2.10:1848", "{nat_traversal}");
+        assert_eq!(servers[3], format!("10.96.0.20:{port}"), "{nat_traversal}");
     }
 }
 
 #[test]
 fn addresses_of_the_pods_own_family_are_preferred() {
-    let mut world = plain();
-    world.key_servers = vec![KeyServer {
+    let mut fixture = default_fixture();
+    fixture.key_servers = vec![KeyServer {
         ordinal: 0,
         addresses: vec![address("10.244.0.10"), address("fd00::10")],
     }];
-    world.register = vec![address("10.96.0.20"), address("fd00:96::20")];
-    world.addresses = vec![address("fd00::3"), address("10.244.0.3")];
-    let document = world.document();
+    fixture.service_addresses = vec![address("10.96.0.20"), address("fd00:96::20")];
+    fixture.addresses = vec![address("fd00::3"), address("10.244.0.3")];
+    let document = fixture.document();
     assert_eq!(
         document["groups"][0]["keyServers"],
         json!(["[fd00::10]:848", "[fd00:96::20]:4500"])
@@ -79,15 +83,15 @@ fn addresses_of_the_pods_own_family_are_preferred() {
 }
 
 #[test]
-fn at_most_eight_key_servers_are_named_and_the_service_is_one_of_them() {
-    let mut world = plain();
-    world.key_servers = (0..8)
+fn lists_at_most_eight_key_servers_including_service() {
+    let mut fixture = default_fixture();
+    fixture.key_servers = (0..8)
         .map(|ordinal| KeyServer {
             ordinal,
             addresses: vec![IpAddr::from([10, 244, 0, 100 + ordinal as u8])],
         })
         .collect();
-    let document = world.document();
+    let document = fixture.document();
     let servers = document["groups"][0]["keyServers"]
         .as_array()
         .cloned()
@@ -97,27 +101,27 @@ fn at_most_eight_key_servers_are_named_and_the_service_is_one_of_them() {
 }
 
 #[test]
-fn without_any_address_of_a_key_server_or_of_the_pod_there_is_nothing_to_say() {
-    let mut world = plain();
-    world.key_servers.clear();
+fn not_ready_without_key_server_or_pod_address() {
+    let mut fixture = default_fixture();
+    fixture.key_servers.clear();
     assert_eq!(
-        world.document()["groups"][0]["keyServers"],
+        fixture.document()["groups"][0]["keyServers"],
         json!(["10.96.0.20:4500"]),
         "the Service alone is enough"
     );
-    world.register.clear();
+    fixture.service_addresses.clear();
     assert_eq!(
-        world.built(),
-        Err(Unready::NoKeyServers("voice".to_owned()))
+        fixture.build(),
+        Err(ConfigNotReady::NoKeyServers("voice".to_owned()))
     );
-    let mut world = plain();
-    world.addresses.clear();
-    assert_eq!(world.built(), Err(Unready::NoAddress));
+    let mut fixture = default_fixture();
+    fixture.addresses.clear();
+    assert_eq!(fixture.build(), Err(ConfigNotReady::NoAddress));
 }
 
 #[test]
 fn a_guest_group_is_served_by_the_key_servers_of_its_host() {
-    let world = World::new(&[
+    let fixture = ConfigFixture::new(&[
         group(
             "host",
             1,
@@ -130,7 +134,7 @@ fn a_guest_group_is_served_by_the_key_servers_of_its_host() {
         ),
         member("phones", "guest", ""),
     ]);
-    let document = world.document();
+    let document = fixture.document();
     let group = &document["groups"][0];
     assert_eq!(group["groupID"], 2);
     assert_eq!(
@@ -145,17 +149,18 @@ fn a_guest_group_is_served_by_the_key_servers_of_its_host() {
 
 // GET VPN rows 18, 98
 #[test]
-fn multicast_rekeys_are_taken_from_the_key_servers_only_where_the_group_says_so() {
-    let of = |sources: &str| {
+fn rekey_sources_are_restricted_only_when_configured() {
+    let document_for = |sources: &str| {
         let rekey = format!(
             "  rekey: {{ transport: Multicast, multicast: {{ address: 239.192.0.1, sources: {sources} }} }}\n"
         );
-        let world = World::new(&[group("voice", 7, &rekey), member("phones", "voice", "")]);
-        world.document()
+        let fixture =
+            ConfigFixture::new(&[group("voice", 7, &rekey), member("phones", "voice", "")]);
+        fixture.document()
     };
     assert_eq!(
-        of("KeyServers")["groups"][0]["rekeySources"],
+        document_for("KeyServers")["groups"][0]["rekeySources"],
         json!(["10.244.0.10", "10.244.1.10", "10.244.2.10"])
     );
-    assert_eq!(of("Any")["groups"][0].get("rekeySources"), None);
+    assert_eq!(document_for("Any")["groups"][0].get("rekeySources"), None);
 }

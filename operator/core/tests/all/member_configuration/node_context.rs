@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::node_context::{
-    name_servers, next_hops, place, probe_ports, probe_sources, service_ends,
+    name_servers, parse_next_hops, pod_location, probe_ports, probe_sources, service_destinations,
 };
 use serde_json::{Value, json};
 
@@ -34,27 +34,29 @@ fn probes_come_from_the_nodes_own_addresses_and_never_from_a_pod() {
         probe_sources(&node(), &[], &|_| false),
         ["10.0.1.7", "10.244.1.1", "192.0.2.1", "fd00:1::1"].map(address)
     );
-    let taken = address("10.244.1.1");
-    assert!(!probe_sources(&node(), &[], &|candidate| candidate == taken).contains(&taken));
-    let place = place(&node());
+    let pod_address = address("10.244.1.1");
+    assert!(
+        !probe_sources(&node(), &[], &|candidate| candidate == pod_address).contains(&pod_address)
+    );
+    let location = pod_location(&node());
     assert_eq!(
-        (place.node.as_str(), place.zone.as_deref()),
+        (location.node.as_str(), location.zone.as_deref()),
         ("node-1", Some("a"))
     );
-    assert_eq!(place.node_addresses, [address("192.0.2.1")]);
+    assert_eq!(location.node_addresses, [address("192.0.2.1")]);
 }
 
 #[test]
-fn a_network_plugin_that_names_no_address_is_known_by_what_its_pods_see() {
+fn uses_next_hops_as_probe_sources_without_cni_annotations() {
     let mut node = node();
     node.metadata.annotations = None;
-    let router = next_hops("10.0.0.148, fe80::1,169.254.1.1,127.0.0.1,0.0.0.0,ff02::1,none");
+    let router = parse_next_hops("10.0.0.148, fe80::1,169.254.1.1,127.0.0.1,0.0.0.0,ff02::1,none");
     assert_eq!(router, [address("10.0.0.148")]);
     assert!(probe_sources(&node, &router, &|_| false).contains(&router[0]));
-    let pods = |candidate| candidate == router[0];
-    assert!(!probe_sources(&node, &router, &pods).contains(&router[0]));
+    let is_pod = |candidate| candidate == router[0];
+    assert!(!probe_sources(&node, &router, &is_pod).contains(&router[0]));
     let many: Vec<String> = (1..100).map(|last| format!("192.0.2.{last}")).collect();
-    assert!(next_hops(&many.join(",")).len() < 10);
+    assert!(parse_next_hops(&many.join(",")).len() < 10);
 }
 
 #[test]
@@ -75,7 +77,7 @@ fn on_ovn_kubernetes_probes_come_from_the_second_address_of_the_nodes_network() 
 }
 
 #[test]
-fn probed_ports_are_those_of_every_kind_of_probe_and_hook_but_exec() {
+fn probe_ports_cover_all_probes_and_hooks_except_exec() {
     let pod: Pod = serde_json::from_value(json!({ "spec": {
         "initContainers": [{ "name": "side", "startupProbe": { "tcpSocket": { "port": 7000 } } }],
         "containers": [
@@ -96,7 +98,7 @@ fn probed_ports_are_those_of_every_kind_of_probe_and_hook_but_exec() {
 }
 
 #[test]
-fn a_pod_asks_the_name_servers_of_its_policy() {
+fn name_servers_follow_dns_policy() {
     let cluster = [address("10.96.0.10")];
     let servers = |spec: Value| {
         let mut spec = spec;
@@ -121,24 +123,24 @@ fn a_pod_asks_the_name_servers_of_its_policy() {
 }
 
 #[test]
-fn a_service_is_seen_at_its_addresses_and_behind_them() {
+fn service_destinations_include_cluster_ips_and_endpoints() {
     let service: Service = serde_json::from_value(json!({
         "metadata": { "name": "kubernetes" },
         "spec": { "clusterIPs": ["10.96.0.1"], "ports": [{ "port": 443 }] },
     }))
     .expect("a Service");
-    let slice = |name: &str, end: &str| -> EndpointSlice {
+    let slice = |name: &str, endpoint: &str| -> EndpointSlice {
         serde_json::from_value(json!({
             "metadata": { "labels": { "kubernetes.io/service-name": name } },
             "addressType": "IPv4",
-            "endpoints": [{ "addresses": [end] }],
+            "endpoints": [{ "addresses": [endpoint] }],
             "ports": [{ "port": 6443 }],
         }))
         .expect("an EndpointSlice")
     };
     let (own, other) = (slice("kubernetes", "192.0.2.9"), slice("else", "192.0.2.8"));
     assert_eq!(
-        service_ends(&service, &[&own, &other]),
+        service_destinations(&service, &[&own, &other]),
         [(address("10.96.0.1"), 443), (address("192.0.2.9"), 6443)]
     );
 }

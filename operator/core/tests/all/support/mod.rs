@@ -1,8 +1,8 @@
 //! Helpers that build YAML manifests for tests.
 
 use crds::Manifests;
-use operator_core::conditions::Finding;
-use operator_core::injection::{Circumstances, allowed};
+use operator_core::conditions::ConditionUpdate;
+use operator_core::injection::{InjectionInputs, allowed_condition};
 
 /// Parses the manifests in `text`. Panics if they are invalid.
 pub(crate) fn load(text: &str) -> Manifests {
@@ -10,14 +10,15 @@ pub(crate) fn load(text: &str) -> Manifests {
 }
 
 /// Returns the YAML for a GetVpnGroup, with `extra_spec` appended to its spec.
-pub(crate) fn group(name: &str, number: i32, more: &str) -> String {
-    let key_servers = if more.contains("keyServersFrom") || more.contains("externalKeyServers") {
-        ""
-    } else {
-        "  keyServers: {}\n"
-    };
+pub(crate) fn group(name: &str, group_id: i32, extra_spec: &str) -> String {
+    let key_servers =
+        if extra_spec.contains("keyServersFrom") || extra_spec.contains("externalKeyServers") {
+            ""
+        } else {
+            "  keyServers: {}\n"
+        };
     format!(
-        "---\napiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: {{ name: {name} }}\nspec:\n  groupID: {number}\n{key_servers}{more}"
+        "---\napiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: {{ name: {name} }}\nspec:\n  groupID: {group_id}\n{key_servers}{extra_spec}"
     )
 }
 
@@ -28,21 +29,21 @@ pub(crate) fn association(
     group: &str,
     order: i32,
     rules: &[&str],
-    more: &str,
+    extra_spec: &str,
 ) -> String {
     let rules: String = rules
         .iter()
         .map(|rule| format!("    - {{ {rule} }}\n"))
         .collect();
     format!(
-        "---\napiVersion: getvpn.dev/v1alpha1\nkind: SecurityAssociation\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n  order: {order}\n  rules:\n{rules}{more}"
+        "---\napiVersion: getvpn.dev/v1alpha1\nkind: SecurityAssociation\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n  order: {order}\n  rules:\n{rules}{extra_spec}"
     )
 }
 
 /// Returns the YAML for a GroupMember, with `extra_spec` appended to its spec.
-pub(crate) fn member(name: &str, group: &str, more: &str) -> String {
+pub(crate) fn member(name: &str, group: &str, extra_spec: &str) -> String {
     format!(
-        "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n{more}"
+        "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n{extra_spec}"
     )
 }
 
@@ -52,9 +53,9 @@ pub(crate) fn permit(name: &str, prefix: &str) -> String {
 }
 
 /// Returns an `InjectionAllowed` condition that is true.
-pub(crate) fn injected() -> Finding {
-    allowed(&Circumstances {
-        about_pods: true,
+pub(crate) fn injection_allowed() -> ConditionUpdate {
+    allowed_condition(&InjectionInputs {
+        applies_to_pods: true,
         on_node: false,
         node_agents: false,
         namespace: None,

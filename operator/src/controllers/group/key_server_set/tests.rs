@@ -3,17 +3,17 @@
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
 use operator_core::key_server::inputs::Defaults;
-use operator_core::key_server::observed::SetView;
+use operator_core::key_server::observed::StatefulSetView;
 
 use super::*;
 use crate::fixtures::group;
 
 /// Returns a client for a fake API server that has one key server PVC of the given size.
-fn server(size: &'static str) -> Client {
-    let answer = move |uri: Uri| async move {
+fn client_with_claim(size: &'static str) -> Client {
+    let handler = move |uri: Uri| async move {
         if !uri.path().ends_with("/state-wan-ks-0") {
-            let refusal = json!({ "status": "Failure", "code": 404, "reason": "NotFound" });
-            return (StatusCode::NOT_FOUND, Json(refusal));
+            let not_found = json!({ "status": "Failure", "code": 404, "reason": "NotFound" });
+            return (StatusCode::NOT_FOUND, Json(not_found));
         }
         let storage = json!({ "storage": size });
         let claim = json!({
@@ -23,12 +23,12 @@ fn server(size: &'static str) -> Client {
         });
         (StatusCode::OK, Json(claim))
     };
-    let router: Router = Router::new().fallback(answer);
+    let router: Router = Router::new().fallback(handler);
     Client::new(router, "default")
 }
 
 #[tokio::test]
-async fn claims_of_an_earlier_group_grow_and_are_then_not_looked_at_again() {
+async fn expands_adopted_claims_then_stops_checking_them() {
     let spec = json!({ "groupID": 1, "keyServers": { "storage": { "size": "2Gi" } } });
     let group = group("wan", &spec);
     let defaults = Defaults {
@@ -38,22 +38,28 @@ async fn claims_of_an_earlier_group_grow_and_are_then_not_looked_at_again() {
         operator_namespace: "getvpn-system".to_owned(),
         traces: None,
     };
-    let inputs = Inputs::new(&group, &[], &defaults).expect("key servers");
-    let (mut state, mut memory) = (SetState::default(), Memory::default());
-    let grow = StorageStep::Grow(vec!["state-wan-ks-0".to_owned()]);
+    let inputs = KeyServerInputs::new(&group, &[], &defaults).expect("key servers");
+    let (mut state, mut group_state) = (KeyServerSetState::default(), CachedGroupState::default());
+    let grow = StorageStep::Expand(vec!["state-wan-ks-0".to_owned()]);
     for (set, claim, expected) in [
         ("first", "1Gi", &grow),
-        ("first", "2Gi", &StorageStep::Rest),
+        ("first", "2Gi", &StorageStep::Done),
         // The small PVC goes unnoticed, because this StatefulSet was already checked.
-        ("first", "1Gi", &StorageStep::Rest),
+        ("first", "1Gi", &StorageStep::Done),
         ("second", "1Gi", &grow),
     ] {
-        state.observed.set = Some(SetView {
+        state.observed.set = Some(StatefulSetView {
             uid: set.to_owned(),
             storage_size: Some("2Gi".to_owned()),
-            ..SetView::default()
+            ..StatefulSetView::default()
         });
-        let step = volumes(&server(claim), &inputs, &mut state, &mut memory).await;
+        let step = plan_storage_step(
+            &client_with_claim(claim),
+            &inputs,
+            &mut state,
+            &mut group_state,
+        )
+        .await;
         assert_eq!(step.expect("a storage step"), *expected, "{set}, {claim}");
     }
 }

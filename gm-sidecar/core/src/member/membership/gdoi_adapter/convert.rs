@@ -3,7 +3,7 @@
 
 use gdoi::wire::{
     AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupPolicy, KekPolicy,
-    SenderIds, TekPolicy, Traffic,
+    SenderIds, TekPolicy, TekSelector,
 };
 use gikev2::wire::{
     self, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, PortRange,
@@ -14,28 +14,28 @@ use crate::esp::Spi;
 use crate::ip::protocol::UDP;
 
 /// Destination port for rekeys if the KEK policy specifies no port (RFC 6407 §2.2).
-const PORT: u16 = 848;
+const DEFAULT_REKEY_PORT: u16 = 848;
 
 /// A TEK that this member cannot use.
 #[derive(Debug, thiserror::Error)]
 #[error("SA {spi}: {problem}")]
-pub(super) struct Lack {
+pub(super) struct UnsupportedTek {
     pub(super) spi: Spi,
     /// The unsupported setting and the remedy.
     problem: &'static str,
 }
 
 /// Returns the TEKs of `policy` that this member cannot use.
-pub(super) fn lacks(policy: &GroupPolicy) -> impl Iterator<Item = Lack> {
+pub(super) fn unsupported_teks(policy: &GroupPolicy) -> impl Iterator<Item = UnsupportedTek> {
     policy.teks.iter().filter_map(|tek| {
-        Some(Lack {
+        Some(UnsupportedTek {
             spi: Spi(tek.spi.0),
-            problem: problem(tek, &policy.teks)?,
+            problem: unsupported_reason(tek, &policy.teks)?,
         })
     })
 }
 
-fn problem(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
+fn unsupported_reason(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
     Some(if !matches!(tek.transform, EspTransform::AesGcm(_)) {
         "AES-CBC with HMAC is not supported; choose AES-GCM at the key server"
     } else if tek.encapsulation != Encapsulation::Tunnel {
@@ -44,21 +44,24 @@ fn problem(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
         "only full address preservation is supported; configure the key server to preserve source and destination"
     } else if all.iter().filter(|other| other.spi == tek.spi).count() > 1 {
         "several rules share this AES-GCM key; the key server must use a separate key for each rule (RFC 6407 §3.5)"
-    } else if tek.direction == Direction::Receive && !only_receives(all) {
+    } else if tek.direction == Direction::Receive && !is_receive_only(all) {
         "this SA is receive-only but other SAs are not; give all SAs of the group the same direction"
     } else {
         return None;
     })
 }
 
-fn only_receives(teks: &[TekPolicy]) -> bool {
+fn is_receive_only(teks: &[TekPolicy]) -> bool {
     teks.iter().all(|tek| tek.direction == Direction::Receive)
 }
 
 /// Converts `policy` to a GSA. The policy must not contain any [`unsupported_teks`].
-pub(super) fn gsa(policy: &GroupPolicy, senders: Option<&SenderIds>) -> GroupSecurityAssociation {
+pub(super) fn to_gsa(
+    policy: &GroupPolicy,
+    senders: Option<&SenderIds>,
+) -> GroupSecurityAssociation {
     let delays = policy.group_wide.unwrap_or_default();
-    let direction = if only_receives(&policy.teks) {
+    let direction = if is_receive_only(&policy.teks) {
         wire::Direction::ReceiveOnly
     } else {
         wire::Direction::Both
@@ -79,7 +82,9 @@ pub(super) fn gsa(policy: &GroupPolicy, senders: Option<&SenderIds>) -> GroupSec
 
 /// Returns a GSA that requires encryption for `traffic` but has no transforms, so that the traffic
 /// is blocked.
-pub(super) fn to_protect(traffic: impl IntoIterator<Item = Traffic>) -> GroupSecurityAssociation {
+pub(super) fn blocking_gsa(
+    traffic: impl IntoIterator<Item = TekSelector>,
+) -> GroupSecurityAssociation {
     let policy = |traffic| SaPolicy::Data(esp(wire::Spi::ZERO, traffic, Vec::new()));
     GroupSecurityAssociation {
         policies: traffic.into_iter().map(policy).collect(),
@@ -95,7 +100,7 @@ pub(super) fn to_protect(traffic: impl IntoIterator<Item = Traffic>) -> GroupSec
 fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
     let port = Some(kek.destination.port).filter(|port| *port != 0);
     let destination = Endpoint {
-        port: port.unwrap_or(PORT),
+        port: port.unwrap_or(DEFAULT_REKEY_PORT),
         ..kek.destination
     };
     RekeySaPolicy {
@@ -113,7 +118,7 @@ fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
 fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
     let transforms = match tek.transform {
         EspTransform::AesGcm(length) => {
-            let bits = u16::try_from(length.octets() * 8).ok();
+            let bits = u16::try_from(length.byte_len() * 8).ok();
             vec![Transform::encryption(EncryptionId::AES_GCM_16, bits)]
         }
         // AES-CBC is unsupported. An SA without transforms is never installed.
@@ -127,7 +132,7 @@ fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
     }
 }
 
-fn esp(spi: wire::Spi, traffic: Traffic, transforms: Vec<Transform>) -> DataSaPolicy {
+fn esp(spi: wire::Spi, traffic: TekSelector, transforms: Vec<Transform>) -> DataSaPolicy {
     let source = selector(traffic.protocol, traffic.source);
     let destination = selector(traffic.protocol, traffic.destination);
     DataSaPolicy::esp(spi, source, destination, transforms)

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use super::Split;
-use super::commands::{self, Changes, KEY, in_mode};
-use super::find::{Found, Membership};
-use crate::import::cisco_ios::convert::{Plan, group};
+use super::SplitPolicy;
+use super::commands::{self, Changes, KEY_PLACEHOLDER, in_mode};
+use super::find::{DiscoveredRouter, Membership};
+use crate::import::cisco_ios::convert::{GroupPlan, group};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
 use crate::import::cisco_ios::rule::Rule;
 
 /// First number to try for the new ISAKMP policy. It is higher than typical policy numbers, so
 /// other peers keep negotiating their existing policies.
-const POLICY: u32 = 848;
+const FIRST_ISAKMP_POLICY_NUMBER: u32 = 848;
 
 /// Returns whether the new key servers accept `policy` and it is as strong as the policy that the
 /// importer would add.
-pub(super) fn is_enough(policy: &IkePolicy) -> bool {
+pub(super) fn is_acceptable_policy(policy: &IkePolicy) -> bool {
     policy.pre_shared == Some(true)
         && policy.encryption.as_deref() == Some("aes 256")
         && policy.hash.as_deref() == Some("sha256")
@@ -24,18 +24,18 @@ pub(super) fn is_enough(policy: &IkePolicy) -> bool {
 }
 
 /// A group as configured on a router, with placeholders if the router's configuration is unknown.
-struct Joined<'a> {
-    plan: &'a Plan<'a>,
-    split: &'a Split,
+struct JoinedGroup<'a> {
+    plan: &'a GroupPlan<'a>,
+    split: &'a SplitPolicy,
     group: Group,
     maps: Vec<CryptoMap>,
 }
 
-impl<'a> Joined<'a> {
-    fn of(membership: &Membership<'a>) -> Option<Self> {
+impl<'a> JoinedGroup<'a> {
+    fn from_membership(membership: &Membership<'a>) -> Option<Self> {
         let plan = membership.plan;
         let split = plan.split.as_ref()?;
-        let (group, maps) = match &membership.written {
+        let (group, maps) = match &membership.configured {
             Some((group, maps)) => (Group::clone(group), maps.iter().copied().cloned().collect()),
             None => placeholders(plan, split),
         };
@@ -48,14 +48,14 @@ impl<'a> Joined<'a> {
     }
 }
 
-fn placeholders(plan: &Plan<'_>, split: &Split) -> (Group, Vec<CryptoMap>) {
-    let family = family(split.is_ipv6());
-    let name = format!("<GROUP-{}>", group::number(plan.identity));
+fn placeholders(plan: &GroupPlan<'_>, split: &SplitPolicy) -> (Group, Vec<CryptoMap>) {
+    let family = family_keyword(split.is_ipv6());
+    let name = format!("<GROUP-{}>", group::group_id(plan.identity));
     let old = plan.addresses.iter().flatten();
     let group = Group {
         command: format!("crypto gdoi group {family}{name}"),
         name,
-        ties: old.map(|it| format!("server address ipv4 {it}")).collect(),
+        client_commands: old.map(|it| format!("server address ipv4 {it}")).collect(),
         ..Group::default()
     };
     let map = CryptoMap {
@@ -67,33 +67,37 @@ fn placeholders(plan: &Plan<'_>, split: &Split) -> (Group, Vec<CryptoMap>) {
 }
 
 /// Returns the `ipv6` keyword with a trailing space, or an empty string for IPv4.
-const fn family(ipv6: bool) -> &'static str {
+const fn family_keyword(ipv6: bool) -> &'static str {
     if ipv6 { "ipv6 " } else { "" }
 }
 
 /// Collects the configuration changes for one router.
-struct Router<'a> {
+struct ChangeBuilder<'a> {
     device: &'a Device,
     /// Whether `device` is the router's real configuration rather than an empty placeholder.
-    described: bool,
+    has_config: bool,
     /// Names of the router's ACLs.
-    lists: BTreeSet<String>,
+    acl_names: BTreeSet<String>,
     changes: Changes,
 }
 
 /// Computes a router's changes. Fail-close comes first, to prevent plaintext leaks during the
 /// migration. The key server switch comes last.
-pub(super) fn of(found: &Found<'_>, key_servers: &[Ipv4Addr]) -> Changes {
+pub(super) fn for_router(found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr]) -> Changes {
     let empty = Device::default();
     let device = found.device.unwrap_or(&empty);
-    let mut router = Router {
+    let mut router = ChangeBuilder {
         device,
-        described: found.device.is_some(),
-        lists: device.access_lists.keys().cloned().collect(),
+        has_config: found.device.is_some(),
+        acl_names: device.access_lists.keys().cloned().collect(),
         changes: Changes::default(),
     };
-    let joined: Vec<Joined<'_>> = found.memberships.iter().filter_map(Joined::of).collect();
-    let mut by_map: BTreeMap<(&str, bool), Vec<(&Split, &CryptoMap)>> = BTreeMap::new();
+    let joined: Vec<JoinedGroup<'_>> = found
+        .memberships
+        .iter()
+        .filter_map(JoinedGroup::from_membership)
+        .collect();
+    let mut by_map: BTreeMap<(&str, bool), Vec<(&SplitPolicy, &CryptoMap)>> = BTreeMap::new();
     for it in &joined {
         for map in &it.maps {
             let entries = by_map.entry((&map.name, it.split.is_ipv6())).or_default();
@@ -101,32 +105,32 @@ pub(super) fn of(found: &Found<'_>, key_servers: &[Ipv4Addr]) -> Changes {
         }
     }
     for ((name, ipv6), entries) in &by_map {
-        router.fail_close(name, *ipv6, entries);
+        router.add_fail_close(name, *ipv6, entries);
     }
-    router.registration(found, key_servers);
+    router.add_registration(found, key_servers);
     for it in &joined {
         for map in &it.maps {
-            router.exemptions(it, map);
+            router.add_exemptions(it, map);
         }
-        router.key_servers(it, key_servers);
+        router.switch_key_servers(it, key_servers);
     }
     router.changes
 }
 
-impl Router<'_> {
+impl ChangeBuilder<'_> {
     /// Returns an ACL name based on `desired` that is unused on the router.
-    fn new_list(&mut self, wanted: &str) -> String {
-        let mut name = wanted.to_owned();
+    fn allocate_acl_name(&mut self, desired: &str) -> String {
+        let mut name = desired.to_owned();
         let mut count = 1_usize;
-        while !self.lists.insert(name.clone()) {
+        while !self.acl_names.insert(name.clone()) {
             count += 1;
-            name = format!("{wanted}-{count}");
+            name = format!("{desired}-{count}");
         }
         name
     }
 
     /// Returns the entries of the local ACL that a crypto map entry refers to.
-    fn own_entries(&self, map: &CryptoMap) -> Vec<String> {
+    fn local_acl_entries(&self, map: &CryptoMap) -> Vec<String> {
         let list = map.list.as_ref();
         let list = list.and_then(|(_, name)| self.device.access_lists.get(name));
         let entries = list.iter().flat_map(|list| &list.entries);
@@ -135,7 +139,7 @@ impl Router<'_> {
 
     /// Adds a fail-close ACL that blocks only the traffic that the crypto map's groups encrypt,
     /// while the router has no keys.
-    fn fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&Split, &CryptoMap)]) {
+    fn add_fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&SplitPolicy, &CryptoMap)]) {
         let present = self.device.fail_close.get(map);
         if present.is_some_and(|it| it.active) {
             return;
@@ -146,33 +150,35 @@ impl Router<'_> {
         let registrations = splits().flat_map(|split| &split.registrations);
         let permits = splits().flat_map(|split| split.permits.iter().map(|(_, rule)| rule));
         let mut lines = match entries {
-            [(_, only)] => self.own_entries(only),
+            [(_, only)] => self.local_acl_entries(only),
             _ => Vec::new(),
         };
-        extend(&mut lines, registrations.chain(exempt).chain(permits), ipv6);
+        append_acl_entries(&mut lines, registrations.chain(exempt).chain(permits), ipv6);
         // Without this final entry, the fail-close ACL would implicitly block all other traffic.
         lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
-        let name = self.new_list("GETVPN-FAIL-CLOSE");
-        let mut over = in_mode(&commands::list(&name, ipv6), lines);
-        over.extend(in_mode(
-            &format!("crypto map {}{map} gdoi fail-close", family(ipv6)),
+        let name = self.allocate_acl_name("GETVPN-FAIL-CLOSE");
+        let mut migrate = in_mode(&commands::acl_header(&name, ipv6), lines);
+        migrate.extend(in_mode(
+            &format!("crypto map {}{map} gdoi fail-close", family_keyword(ipv6)),
             [format!("match address {name}"), "activate".to_owned()],
         ));
-        let why = if self.described {
+        let comment = if self.has_config {
             "Without fail-close the router sends unencrypted until it has registered again."
         } else {
             "Without fail-close the router sends unencrypted until it has registered again. Skip this if fail-close is already configured."
         };
-        self.changes.add(why, over, Vec::new());
+        self.changes.add(comment, migrate, Vec::new());
     }
 
     /// Adds the IKE phase 1 policy, identity and pre-shared key, and disables counter-based
     /// anti-replay.
-    fn registration(&mut self, found: &Found<'_>, key_servers: &[Ipv4Addr]) {
+    fn add_registration(&mut self, found: &DiscoveredRouter<'_>, key_servers: &[Ipv4Addr]) {
         let ike = &self.device.ike;
-        if !ike.policies.iter().any(is_enough) {
+        if !ike.policies.iter().any(is_acceptable_policy) {
             let free = |number: &u32| ike.policies.iter().all(|it| it.number != *number);
-            let number = (POLICY..).find(free).unwrap_or(POLICY);
+            let number = (FIRST_ISAKMP_POLICY_NUMBER..)
+                .find(free)
+                .unwrap_or(FIRST_ISAKMP_POLICY_NUMBER);
             let policy = format!("crypto isakmp policy {number}");
             let settings = [
                 "encryption aes 256",
@@ -188,10 +194,10 @@ impl Router<'_> {
         }
         // If the router's configuration is unknown, assume that it uses the same ISAKMP identity
         // type as its key server.
-        let like = found.memberships.first().map(|it| it.plan.first().0);
+        let key_server_device = found.memberships.first().map(|it| it.plan.first_server().0);
         let identity = found
             .device
-            .or(like)
+            .or(key_server_device)
             .and_then(|it| it.ike.identity.as_ref());
         if let Some(identity) = identity.filter(|it| *it != "address") {
             self.changes.add(
@@ -200,19 +206,22 @@ impl Router<'_> {
                 vec![format!("crypto isakmp identity {identity}")],
             );
         }
-        for table in &found.tables {
-            let why = "Add this router's new pre-shared key. The old keys are kept for rollback.";
+        for table in &found.vrfs {
+            let comment =
+                "Add this router's new pre-shared key. The old keys are kept for rollback.";
             let each = key_servers.iter();
             if let Some(vrf) = table {
                 let keyring = format!("crypto keyring GETVPN-{vrf} vrf {vrf}");
-                let keys = each.map(|it| format!("pre-shared-key address {it} key {KEY}"));
-                let back = vec![format!("no {keyring}")];
-                self.changes.add(why, in_mode(&keyring, keys), back);
+                let keys =
+                    each.map(|it| format!("pre-shared-key address {it} key {KEY_PLACEHOLDER}"));
+                let rollback = vec![format!("no {keyring}")];
+                self.changes.add(comment, in_mode(&keyring, keys), rollback);
             } else {
-                let keys = each.map(|it| format!("crypto isakmp key {KEY} address {it}"));
+                let keys =
+                    each.map(|it| format!("crypto isakmp key {KEY_PLACEHOLDER} address {it}"));
                 let keys: Vec<String> = keys.collect();
-                let back = keys.iter().map(|key| format!("no {key}")).collect();
-                self.changes.add(why, keys, back);
+                let rollback = keys.iter().map(|key| format!("no {key}")).collect();
+                self.changes.add(comment, keys, rollback);
             }
         }
         if !self.device.replay_disabled {
@@ -227,25 +236,25 @@ impl Router<'_> {
 
     /// Adds a new local ACL for a crypto map entry: the existing local entries, followed by the
     /// exemptions that the old key servers distributed.
-    fn exemptions(&mut self, joined: &Joined<'_>, map: &CryptoMap) {
+    fn add_exemptions(&mut self, joined: &JoinedGroup<'_>, map: &CryptoMap) {
         let split = joined.split;
         if split.exemptions.is_empty() && split.registrations.is_empty() {
             return;
         }
         let ipv6 = split.is_ipv6();
-        let mut lines = self.own_entries(map);
+        let mut lines = self.local_acl_entries(map);
         let rules = split.registrations.iter().chain(&split.exemptions);
-        extend(&mut lines, rules, ipv6);
-        let number = group::number(joined.plan.identity);
-        let name = self.new_list(&format!("GETVPN-{number}-LOCAL"));
-        let list = commands::list(&name, ipv6);
-        let why = if self.described {
+        append_acl_entries(&mut lines, rules, ipv6);
+        let number = group::group_id(joined.plan.identity);
+        let name = self.allocate_acl_name(&format!("GETVPN-{number}-LOCAL"));
+        let list = commands::acl_header(&name, ipv6);
+        let comment = if self.has_config {
             "List the unencrypted traffic locally, because GDOI cannot distribute deny entries."
         } else {
             "List the unencrypted traffic locally, because GDOI cannot distribute deny entries. If the crypto map already has an access list, put those entries first."
         };
-        let back = vec![format!("no {list}")];
-        self.changes.add(why, in_mode(&list, lines), back);
+        let rollback = vec![format!("no {list}")];
+        self.changes.add(comment, in_mode(&list, lines), rollback);
         let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
         self.changes.replace(
             "Apply the new access list to the crypto map.",
@@ -255,10 +264,10 @@ impl Router<'_> {
         );
     }
 
-    fn key_servers(&mut self, joined: &Joined<'_>, key_servers: &[Ipv4Addr]) {
-        let (mut old, mut new) = (joined.group.ties.clone(), Vec::new());
+    fn switch_key_servers(&mut self, joined: &JoinedGroup<'_>, key_servers: &[Ipv4Addr]) {
+        let (mut old, mut new) = (joined.group.client_commands.clone(), Vec::new());
         let identity = joined.plan.identity;
-        let number = group::number(identity);
+        let number = group::group_id(identity);
         if identity != GroupIdentity::Number(number) {
             old.push(match identity {
                 GroupIdentity::Number(it) => format!("identity number {it}"),
@@ -268,20 +277,25 @@ impl Router<'_> {
         }
         let each = key_servers.iter();
         new.extend(each.map(|it| format!("server address ipv4 {it}")));
-        let why = if self.described {
+        let comment = if self.has_config {
             "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm)."
         } else {
             "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
         };
-        self.changes.replace(why, &joined.group.command, &old, &new);
+        self.changes
+            .replace(comment, &joined.group.command, &old, &new);
         self.changes.groups.push(joined.group.name.clone());
     }
 }
 
 /// Appends ACL entries for the rules of one address family, skipping duplicates.
-fn extend<'a>(lines: &mut Vec<String>, rules: impl Iterator<Item = &'a Rule>, ipv6: bool) {
+fn append_acl_entries<'a>(
+    lines: &mut Vec<String>,
+    rules: impl Iterator<Item = &'a Rule>,
+    ipv6: bool,
+) {
     let mut known: BTreeSet<String> = lines.iter().cloned().collect();
     let rules = rules.filter(|rule| rule.source.addr().is_ipv6() == ipv6);
-    let entries = rules.flat_map(commands::entries);
+    let entries = rules.flat_map(commands::acl_entries);
     lines.extend(entries.filter(|entry| known.insert(entry.clone())));
 }

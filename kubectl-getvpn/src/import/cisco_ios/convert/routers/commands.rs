@@ -5,40 +5,40 @@ use zeroize::Zeroizing;
 
 use crate::import::cisco_ios::port;
 use crate::import::cisco_ios::rule::Rule;
-use crate::import::yaml::plain;
+use crate::import::yaml::to_printable_ascii;
 
 /// Placeholder for the router's pre-shared key in a command.
-pub(super) const KEY: &str = "<NEW KEY>";
+pub(super) const KEY_PLACEHOLDER: &str = "<NEW KEY>";
 
 /// An IOS command script for one router, with a placeholder for the pre-shared key.
 #[derive(Clone, Debug, Default)]
-pub struct Commands(String);
+pub struct RouterScript(String);
 
-impl Commands {
+impl RouterScript {
     /// Renders the script with `key` substituted. Keeps the placeholder if `key` is `None`.
-    pub fn text(&self, key: Option<&str>) -> Zeroizing<String> {
-        let key = key.unwrap_or(KEY);
+    pub fn render(&self, key: Option<&str>) -> Zeroizing<String> {
+        let key = key.unwrap_or(KEY_PLACEHOLDER);
         // Preallocate, because reallocation would leave copies of the key in freed memory.
-        let room = self.0.len() + self.0.matches(KEY).count() * key.len();
-        let mut text = Zeroizing::new(String::with_capacity(room));
-        for (index, part) in self.0.split(KEY).enumerate() {
+        let capacity = self.0.len() + self.0.matches(KEY_PLACEHOLDER).count() * key.len();
+        let mut text = Zeroizing::new(String::with_capacity(capacity));
+        for (index, part) in self.0.split(KEY_PLACEHOLDER).enumerate() {
             text.push_str(if index > 0 { key } else { "" });
             text.push_str(part);
         }
         text
     }
 
-    fn line(&mut self, line: &str) {
-        self.0.push_str(&plain(line));
+    fn push_line(&mut self, line: &str) {
+        self.0.push_str(&to_printable_ascii(line));
         self.0.push('\n');
     }
 }
 
 /// One configuration change on a router, with the commands that undo it.
 struct Change {
-    why: &'static str,
-    over: Vec<String>,
-    back: Vec<String>,
+    comment: &'static str,
+    migrate: Vec<String>,
+    rollback: Vec<String>,
 }
 
 /// The ordered configuration changes for one router.
@@ -51,15 +51,24 @@ pub(super) struct Changes {
 
 impl Changes {
     /// Adds a change and its rollback commands.
-    pub(super) fn add(&mut self, why: &'static str, over: Vec<String>, back: Vec<String>) {
-        self.all.push(Change { why, over, back });
+    pub(super) fn add(
+        &mut self,
+        comment: &'static str,
+        migrate: Vec<String>,
+        rollback: Vec<String>,
+    ) {
+        self.all.push(Change {
+            comment,
+            migrate,
+            rollback,
+        });
     }
 
     /// Adds a change that replaces the `old` commands with `new` in the configuration mode entered
     /// by `mode`.
     pub(super) fn replace(
         &mut self,
-        why: &'static str,
+        comment: &'static str,
         mode: &str,
         old: &[String],
         new: &[String],
@@ -68,41 +77,42 @@ impl Changes {
             let removed = old.iter().map(|command| format!("no {command}"));
             in_mode(mode, removed.chain(new.iter().cloned()))
         };
-        self.add(why, swap(old, new), swap(new, old));
+        self.add(comment, swap(old, new), swap(new, old));
     }
 
     /// Returns the migration script and the rollback script.
-    pub(super) fn both_ways(&self, router: &str) -> (Commands, Commands) {
-        let over = self.all.iter().map(|it| (Some(it.why), &it.over));
-        let back = self.all.iter().rev().map(|it| (None, &it.back));
+    pub(super) fn to_scripts(&self, router: &str) -> (RouterScript, RouterScript) {
+        let migrate = self.all.iter().map(|it| (Some(it.comment), &it.migrate));
+        let rollback = self.all.iter().rev().map(|it| (None, &it.rollback));
         (
-            self.commands(&format!("Moves {router} to the new key servers."), over),
-            self.commands(
+            self.build_script(&format!("Moves {router} to the new key servers."), migrate),
+            self.build_script(
                 &format!("Moves {router} back to the old key servers. Fail-close stays active."),
-                back,
+                rollback,
             ),
         )
     }
 
-    fn commands<'a>(
+    fn build_script<'a>(
         &self,
         title: &str,
         steps: impl Iterator<Item = (Option<&'static str>, &'a Vec<String>)>,
-    ) -> Commands {
-        let mut commands = Commands::default();
-        commands.line(&format!("! {title}"));
-        commands.line("! These commands were not tested on a router. Review them first, and fill in the placeholders in angle brackets.");
-        commands.line("configure terminal");
-        for (why, lines) in steps {
-            if let Some(why) = why {
-                commands.line(&format!("! {why}"));
+    ) -> RouterScript {
+        let mut commands = RouterScript::default();
+        commands.push_line(&format!("! {title}"));
+        commands.push_line("! These commands were not tested on a router. Review them first, and fill in the placeholders in angle brackets.");
+        commands.push_line("configure terminal");
+        for (comment, lines) in steps {
+            if let Some(comment) = comment {
+                commands.push_line(&format!("! {comment}"));
             }
-            lines.iter().for_each(|line| commands.line(line));
+            lines.iter().for_each(|line| commands.push_line(line));
         }
-        commands.line("end");
-        commands.line("! Drop the keys and register again. The router asks whether to proceed.");
+        commands.push_line("end");
+        commands
+            .push_line("! Drop the keys and register again. The router asks whether to proceed.");
         for group in &self.groups {
-            commands.line(&format!("clear crypto gdoi group {group}"));
+            commands.push_line(&format!("clear crypto gdoi group {group}"));
         }
         commands
     }
@@ -116,7 +126,7 @@ pub(super) fn in_mode(mode: &str, commands: impl IntoIterator<Item = String>) ->
 }
 
 /// Returns the command that starts the definition of a named ACL.
-pub(super) fn list(name: &str, ipv6: bool) -> String {
+pub(super) fn acl_header(name: &str, ipv6: bool) -> String {
     if ipv6 {
         format!("ipv6 access-list {name}")
     } else {
@@ -125,12 +135,12 @@ pub(super) fn list(name: &str, ipv6: bool) -> String {
 }
 
 /// Returns the ACL entries that match the same packets as `rule`.
-pub(super) fn entries(rule: &Rule) -> Vec<String> {
+pub(super) fn acl_entries(rule: &Rule) -> Vec<String> {
     let action = if rule.permit { "permit" } else { "deny" };
-    let protocol = port::protocol_word(rule.protocol, rule.source.addr().is_ipv6());
-    let destinations = ends(rule.destination, &rule.destination_ports);
+    let protocol = port::protocol_keyword(rule.protocol, rule.source.addr().is_ipv6());
+    let destinations = format_endpoints(rule.destination, &rule.destination_ports);
     let mut entries = Vec::new();
-    for source in ends(rule.source, &rule.source_ports) {
+    for source in format_endpoints(rule.source, &rule.source_ports) {
         let each = destinations.iter();
         entries
             .extend(each.map(|destination| format!("{action} {protocol} {source} {destination}")));
@@ -139,21 +149,21 @@ pub(super) fn entries(rule: &Rule) -> Vec<String> {
 }
 
 /// Formats a rule's source or destination in ACL syntax, once per port range.
-fn ends(net: IpNet, ports: &[(u16, u16)]) -> Vec<String> {
-    let place = match net {
+fn format_endpoints(net: IpNet, ports: &[(u16, u16)]) -> Vec<String> {
+    let address = match net {
         _ if net.prefix_len() == 0 => "any".to_owned(),
         _ if net.prefix_len() == net.max_prefix_len() => format!("host {}", net.addr()),
         IpNet::V4(net) => format!("{} {}", net.network(), net.hostmask()),
         IpNet::V6(net) => net.to_string(),
     };
     if ports.is_empty() {
-        return vec![place];
+        return vec![address];
     }
     let each = ports.iter().map(|(first, last)| {
         if first == last {
-            format!("{place} eq {first}")
+            format!("{address} eq {first}")
         } else {
-            format!("{place} range {first} {last}")
+            format!("{address} range {first} {last}")
         }
     });
     each.collect()

@@ -2,97 +2,111 @@
 
 use ipnet::IpNet;
 
-use super::Addresses;
-use super::find::Found;
-use crate::import::cisco_ios::convert::bypass::bypass;
-use crate::import::cisco_ios::convert::name::Names;
+use super::MigrationAddresses;
+use super::find::DiscoveredRouter;
+use crate::import::cisco_ios::convert::bypass::build_bypass;
+use crate::import::cisco_ios::convert::name::NameAllocator;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};
-use crate::import::cisco_ios::convert::{Plan, access, association, group, timing};
+use crate::import::cisco_ios::convert::{GroupPlan, access, association, group, timing};
 use crate::import::cisco_ios::device::Replay;
-use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::note::{Notes, Severity};
 use crate::import::yaml::Node;
 
 /// Spacing of SecurityAssociation `order` values. The 100th SecurityAssociation gets the maximum
 /// allowed value.
-const STEP: i64 = 100;
+const ORDER_STEP: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
-pub(super) fn group(
-    plan: &Plan<'_>,
-    addresses: &Addresses,
-    routers: &[Found<'_>],
+pub(super) fn build_group(
+    plan: &GroupPlan<'_>,
+    addresses: &MigrationAddresses,
+    routers: &[DiscoveredRouter<'_>],
     notes: &mut Notes,
 ) -> Node {
-    let (device, _, server) = plan.first();
+    let (device, _, server) = plan.first_server();
     let timing =
-        timing::decide(device, server, notes).without_prestaged_keys(device, server, notes);
-    explain(plan, notes);
-    let gdoi = Node::fields().with("mode", "Allowed").with_some(
-        "acknowledgements",
-        (!server.standard_acknowledgements).then_some("Disabled"),
-    );
+        timing::convert(device, server, notes).without_prestaged_keys(device, server, notes);
+    add_migration_notes(plan, notes);
+    let gdoi = Node::mapping()
+        .with_field("mode", "Allowed")
+        .with_optional_field(
+            "acknowledgements",
+            (!server.standard_acknowledgements).then_some("Disabled"),
+        );
     let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
-    let traffic = group::traffic(Node::fields().with("prestagedKeys", 0), &timing);
-    let spec = group::begun(plan, notes)
-        .with("keyServers", Node::fields().with("replicas", replicas))
-        .with("authentication", access::by_pre_shared_key(&plan.name))
-        .with_some("authorization", authorization(plan, routers, notes))
-        .with("registration", Node::fields().with("gdoi", gdoi))
-        .with("traffic", traffic)
-        .with("rekey", group::rekey(device, server, &timing, notes));
-    group::object("GetVpnGroup", &plan.name, spec)
+    let traffic =
+        group::with_traffic_lifetimes(Node::mapping().with_field("prestagedKeys", 0), &timing);
+    let spec = group::base_spec(plan, notes)
+        .with_field(
+            "keyServers",
+            Node::mapping().with_field("replicas", replicas),
+        )
+        .with_field("authentication", access::psk_authentication(&plan.name))
+        .with_optional_field("authorization", authorization(plan, routers, notes))
+        .with_field("registration", Node::mapping().with_field("gdoi", gdoi))
+        .with_field("traffic", traffic)
+        .with_field("rekey", group::rekey(device, server, &timing, notes));
+    group::build_resource("GetVpnGroup", &plan.name, spec)
 }
 
 /// Adds notes about changes to registration and rekeys.
-fn explain(plan: &Plan<'_>, notes: &mut Notes) {
-    let (device, _, server) = plan.first();
-    let mut add = |line, weight, message: &str| notes.add(device.source, line, weight, message);
+fn add_migration_notes(plan: &GroupPlan<'_>, notes: &mut Notes) {
+    let (device, _, server) = plan.first_server();
+    let mut add = |line, severity, message: &str| notes.add(device.source, line, severity, message);
     let ike = &device.ike;
-    if let Some(line) = ike.pre_shared_keys.first() {
+    if let Some(line) = ike.pre_shared_key_lines.first() {
         let message = "pre-shared keys are not imported: each router gets a new random key";
-        add(*line, Weight::Changed, message);
+        add(*line, Severity::Changed, message);
     }
     for policy in &ike.policies {
         if policy.pre_shared == Some(false) {
             let message = "certificates are not imported: each router gets a pre-shared key";
-            add(policy.line, Weight::Lost, message);
-        } else if !super::changes::is_enough(policy) {
+            add(policy.line, Severity::Lost, message);
+        } else if !super::changes::is_acceptable_policy(policy) {
             let message = "routers get an ISAKMP policy with AES-256, SHA-256 and group 14 for the new key servers";
-            add(policy.line, Weight::Changed, message);
+            add(policy.line, Severity::Changed, message);
         }
     }
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
             "the RSA key `{label}` is not needed: the new key servers generate a signing key, whose public key routers receive when they register; rekeys are signed with SHA-256 (`registration.gdoi.signatureHash`)"
         );
-        add(*line, Weight::Hint, &message);
+        add(*line, Severity::Hint, &message);
     }
     if server.redundancy {
         let message = "the new key servers cannot cooperate with the old key servers, because Cisco's COOP protocol is proprietary; set the new key servers' priorities in their own configuration";
-        add(server.line, Weight::Lost, message);
+        add(server.line, Severity::Lost, message);
     }
     if server.unicast && !server.standard_acknowledgements {
         let message = "Cisco's proprietary rekey acknowledgements are not supported, so acknowledgements are disabled; set `registration.gdoi.acknowledgements: Required` if all routers send RFC 8263 acknowledgements";
-        add(server.line, Weight::Changed, message);
+        add(server.line, Severity::Changed, message);
     }
 }
 
 /// Builds an address-based `authorization` field, because key servers identify routers only by
 /// address.
-fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> Option<Node> {
-    let (device, _, server) = plan.first();
+fn authorization(
+    plan: &GroupPlan<'_>,
+    routers: &[DiscoveredRouter<'_>],
+    notes: &mut Notes,
+) -> Option<Node> {
+    let (device, _, server) = plan.first_server();
     let by_address = server.authorization_address.as_ref();
     let by_name = server.authorization_identity.as_ref();
     let (line, _) = by_name.or(by_address)?;
     let listed = by_address.and_then(|(_, name)| device.access_lists.get(name));
-    let listed = listed.map(access::allowed);
-    let fits = |nets: &[IpNet]| (1..=access::MOST).contains(&nets.len());
-    if let Some(nets) = listed.as_ref().filter(|it| by_name.is_none() && fits(it)) {
-        return Some(access::by_addresses(nets));
+    let listed = listed.map(access::permitted_sources);
+    let within_limit =
+        |nets: &[IpNet]| (1..=access::MAX_AUTHORIZATION_ENTRIES).contains(&nets.len());
+    if let Some(nets) = listed
+        .as_ref()
+        .filter(|it| by_name.is_none() && within_limit(it))
+    {
+        return Some(access::address_authorization(nets));
     }
     let known: Vec<IpNet> = routers
         .iter()
-        .filter(|router| router.joins(plan))
+        .filter(|router| router.is_member_of(plan))
         // With several groups, a router's memberships are known only if its configuration is
         // available.
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
@@ -101,43 +115,47 @@ fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> O
         .filter(|host| (listed.iter()).all(|nets| nets.iter().any(|net| net.contains(host))))
         .collect();
     let known = IpNet::aggregate(&known);
-    let why = if by_name.is_some() {
+    let reason = if by_name.is_some() {
         "routers are identified by address, not by name or subject"
     } else {
         "the access list is missing, permits nothing or is too long"
     };
-    if fits(&known) {
+    if within_limit(&known) {
         let message = format!(
-            "{why}; only the routers of this import may join: add other members to `authorization.addresses`"
+            "{reason}; only the routers of this import may join: add other members to `authorization.addresses`"
         );
-        notes.add(device.source, *line, Weight::Changed, message);
-        return Some(access::by_addresses(&known));
+        notes.add(device.source, *line, Severity::Changed, message);
+        return Some(access::address_authorization(&known));
     }
     let message = format!(
-        "{why}; every member with a pre-shared key could join; replace this line with `authorization address ipv4 LIST` (1 to {} prefixes), or also import the configurations of the group's routers",
-        access::MOST
+        "{reason}; every member with a pre-shared key could join; replace this line with `authorization address ipv4 LIST` (1 to {} prefixes), or also import the configurations of the group's routers",
+        access::MAX_AUTHORIZATION_ENTRIES
     );
-    notes.refuse(device.source, *line, message);
+    notes.add_blocker(device.source, *line, message);
     None
 }
 
 /// Builds one SecurityAssociation per permit rule, because with GDOI a GCM key may be used for only
 /// one rule.
-pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
-    let (device, _, server) = plan.first();
+pub(super) fn build_associations(
+    plan: &GroupPlan<'_>,
+    names: &mut NameAllocator,
+    notes: &mut Notes,
+) -> Vec<Node> {
+    let (device, _, server) = plan.first_server();
     let permits = plan.split.iter().flat_map(|split| &split.permits);
     let mut nodes = Vec::new();
-    for ((place, rule), count) in permits.zip(1..) {
-        let old = &server.associations[*place];
-        let transform = Node::fields()
-            .with("encryption", association::encryption(device, old, notes))
-            .with("encapsulation", "ESP");
-        let (seconds, kilobytes) = timing::of_association(device, old, notes);
-        let mut lost = |message: &str| notes.add(device.source, old.line, Weight::Lost, message);
+    for ((sa_index, rule), count) in permits.zip(1..) {
+        let old = &server.associations[*sa_index];
+        let transform = Node::mapping()
+            .with_field("encryption", association::encryption(device, old, notes))
+            .with_field("encapsulation", "ESP");
+        let (seconds, kilobytes) = timing::association_lifetimes(device, old, notes);
+        let mut lost = |message: &str| notes.add(device.source, old.line, Severity::Lost, message);
         if kilobytes.is_some() || device.lifetimes.kilobytes.is_some() {
             lost("the kilobyte lifetime is not sent to routers; it applies only to other members");
         }
-        let replay = match association::replay(device, old) {
+        let replay = match association::replay_mode(device, old) {
             Replay::Disabled => "Disabled",
             Replay::Counter => {
                 lost(
@@ -152,34 +170,34 @@ pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes
                 "Counter"
             }
         };
-        let rule = GroupRule::alone(rule.clone());
-        let spec = Node::fields()
-            .with("groupRef", Node::named(plan.name.as_str()))
-            .with("order", count * STEP)
-            .with("transform", transform)
-            .with_some("lifetimeSeconds", seconds)
-            .with_some("lifetimeKilobytes", kilobytes)
-            .with("antiReplay", Node::fields().with("mode", replay))
-            .with("rules", rules::rule_nodes("permit", &[rule]));
+        let rule = GroupRule::unmirrored(rule.clone());
+        let spec = Node::mapping()
+            .with_field("groupRef", Node::named(plan.name.as_str()))
+            .with_field("order", count * ORDER_STEP)
+            .with_field("transform", transform)
+            .with_optional_field("lifetimeSeconds", seconds)
+            .with_optional_field("lifetimeKilobytes", kilobytes)
+            .with_field("antiReplay", Node::mapping().with_field("mode", replay))
+            .with_field("rules", rules::rule_nodes("permit", &[rule]));
         let base: String = plan.name.chars().take(40).collect();
-        let name = names.unique(&format!("{base}-sa-{}-{count}", old.number), 63);
-        nodes.push(group::object("SecurityAssociation", &name, spec));
+        let name = names.allocate(&format!("{base}-sa-{}-{count}", old.number), 63);
+        nodes.push(group::build_resource("SecurityAssociation", &name, spec));
     }
     nodes
 }
 
 /// Builds a GroupMember for gateways and VMs. Used when no router configuration produces a
 /// GroupMember for the group.
-pub(super) fn gateways(
-    plan: &Plan<'_>,
-    plans: &[Plan<'_>],
-    names: &mut Names,
+pub(super) fn build_gateway_member(
+    plan: &GroupPlan<'_>,
+    plans: &[GroupPlan<'_>],
+    names: &mut NameAllocator,
     notes: &mut Notes,
 ) -> Node {
-    let bypass = bypass(plan, plans, None, Vec::new(), notes);
-    let spec = Node::fields()
-        .with("groupRef", Node::named(plan.name.as_str()))
-        .with_some("bypass", bypass);
-    let name = names.unique(&format!("{}-gateways", plan.name), 63);
-    group::object("GroupMember", &name, spec)
+    let bypass = build_bypass(plan, plans, None, Vec::new(), notes);
+    let spec = Node::mapping()
+        .with_field("groupRef", Node::named(plan.name.as_str()))
+        .with_optional_field("bypass", bypass);
+    let name = names.allocate(&format!("{}-gateways", plan.name), 63);
+    group::build_resource("GroupMember", &name, spec)
 }
