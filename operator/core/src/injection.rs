@@ -32,7 +32,7 @@ pub use sidecar::{OperatorIdentity, SidecarDefect, Template, TunDevice, find_sid
 
 /// Manifests of the ValidatingAdmissionPolicies and bindings that check the requests that the
 /// webhook does not see.
-pub const ADMISSION_POLICIES: &str = include_str!("admission_policies.yaml");
+pub const ADMISSION_POLICIES: &str = include_str!("injection/admission_policies.yaml");
 
 /// Names of the MutatingWebhookConfigurations for namespaces labelled `enabled` and `protect`.
 pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
