@@ -9,9 +9,6 @@ pub(crate) mod nat;
 mod proposal;
 pub(crate) mod protection;
 
-#[cfg(test)]
-mod known_answers;
-
 pub(crate) use association::{Informational, Phase1Sa};
 pub use certificate::{CertificateAuthError, Credentials};
 pub use proposal::Proposal;
@@ -63,3 +60,6 @@ pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireE
 pub fn identity_matches_address(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::address(address.to_canonical())
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,8 +11,6 @@ pub mod encrypted;
 pub mod identity;
 pub(crate) mod key_download;
 pub(crate) mod key_schedule;
-#[cfg(test)]
-mod known_answers;
 pub(crate) mod message_id;
 pub mod nat;
 pub(crate) mod payloads;
@@ -42,3 +40,6 @@ pub struct ExchangeContext<'a> {
     /// The random source.
     pub entropy: &'a mut dyn Entropy,
 }
+
+#[cfg(test)]
+mod tests;

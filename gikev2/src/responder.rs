@@ -10,12 +10,6 @@ mod config;
 mod error;
 mod event;
 pub mod half_open;
-#[cfg(test)]
-mod hostile_inband;
-#[cfg(test)]
-mod hostile_initiator;
-#[cfg(test)]
-mod hostile_key_server;
 mod ike_sa;
 mod inband;
 mod informational;
@@ -364,3 +358,6 @@ impl ErrorRateLimiter {
         allowed
     }
 }
+
+#[cfg(test)]
+mod tests;

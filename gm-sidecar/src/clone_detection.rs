@@ -90,7 +90,7 @@ mod tests {
     use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_KOBJECT_UEVENT};
 
     use super::*;
-    use crate::test_netns::in_new_netns;
+    use crate::test_support::test_netns::in_new_netns;
 
     /// Broadcasts a uevent in this network namespace. The kernel allows the namespace's
     /// administrator to do so.
@@ -117,7 +117,7 @@ mod tests {
     #[ignore = "needs root"]
     fn detects_vmgenid_uevent_and_ignores_others() {
         in_new_netns(|| {
-            let runtime = crate::test_netns::runtime();
+            let runtime = crate::test_support::test_netns::runtime();
             runtime.block_on(async {
                 let mut detector = CloneDetector::open();
                 let name = "change@/devices/platform/vmgenid";
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn detects_clock_jump_as_suspension() {
-        let runtime = crate::test_netns::runtime();
+        let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
             let mut detector = CloneDetector::open();
             detector.clocks.wall -= Duration::from_secs(15);

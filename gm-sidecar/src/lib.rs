@@ -33,7 +33,7 @@ pub mod renewal;
 pub mod runner;
 pub mod tables;
 #[cfg(test)]
-mod test_netns;
+mod test_support;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;

@@ -411,4 +411,4 @@ impl Network {
 }
 
 #[cfg(test)]
-mod kernel_tests;
+mod tests;

@@ -9,8 +9,6 @@
 mod enrolment;
 pub(crate) mod feed;
 mod handover;
-#[cfg(test)]
-mod mock_operator;
 pub mod operator;
 pub mod probe;
 mod state;

@@ -11,8 +11,6 @@ mod format;
 mod lock;
 mod log_store;
 mod opening;
-#[cfg(test)]
-mod power_cut;
 mod sealing;
 mod store;
 mod writer;
@@ -21,3 +19,6 @@ pub use error::StorageError;
 pub use format::{FORMAT_VERSION, NodeIdentity};
 pub use sealing::{OpenError, SealingKey, SealingKeyId};
 pub use store::Store;
+
+#[cfg(test)]
+mod tests;

@@ -324,8 +324,8 @@ mod tests {
     use x509_parser::prelude::{FromDer, X509Certificate};
 
     use super::*;
-    use crate::fake_api_server::FakeApiServer;
-    use crate::fixtures::group;
+    use crate::test_support::fake_api_server::FakeApiServer;
+    use crate::test_support::fixtures::group;
 
     #[tokio::test]
     async fn deletes_ca_secret_but_not_unrelated_secret_with_same_name() {

@@ -9,14 +9,14 @@ use runtime::health::Health;
 use tokio::task::JoinSet;
 
 use crate::ca::CaStore;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::reports::MemberReports;
+use crate::cache::unwatched_pods::UnwatchedPods;
+use crate::cache::validation_cache::ValidationCache;
 use crate::cli::Arguments;
-use crate::cluster_addresses::ClusterAddresses;
-use crate::cluster_cache::ClusterCache;
-use crate::events::EventPublisher;
+use crate::k8s::cluster_addresses::ClusterAddresses;
+use crate::k8s::events::EventPublisher;
 use crate::metrics::Metrics;
-use crate::reports::MemberReports;
-use crate::unwatched_pods::UnwatchedPods;
-use crate::validation_cache::ValidationCache;
 
 /// Clients, caches and settings shared by all components of the operator. Clones share the same
 /// state.

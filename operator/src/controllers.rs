@@ -6,8 +6,6 @@ mod group;
 mod member;
 mod protection;
 mod queue;
-#[cfg(test)]
-mod scaling_tests;
 mod shared_state;
 mod triggers;
 
@@ -25,11 +23,13 @@ use crate::backoff::with_jitter;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
-use crate::kube_requests::StaticResource;
+use crate::k8s::kube_requests::StaticResource;
+use crate::k8s::watch_store;
 use crate::metrics::{KindLabel, OutcomeLabel};
-use crate::serving::ServingTls;
-use crate::watch_store;
-use crate::{ca_bundle, certificate_requests, node_agents};
+use crate::node_agents;
+use crate::pki::ca_bundle;
+use crate::pki::certificate_requests;
+use crate::pki::serving::ServingTls;
 use queue::WorkQueues;
 use shared_state::ControllerState;
 
@@ -247,6 +247,8 @@ fn backoff_key(kind: &str, object: &impl StaticResource) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    mod scaling;
+
     use super::*;
 
     #[test]

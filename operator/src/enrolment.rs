@@ -13,8 +13,6 @@ mod network_policies;
 mod node;
 mod pod_environment;
 mod pod_events;
-#[cfg(test)]
-mod threat_model_tests;
 mod tokens;
 
 use std::sync::Arc;
@@ -331,6 +329,8 @@ fn record_outcome(
 
 #[cfg(test)]
 mod tests {
+    mod threat_model;
+
     use crds::enrolment::{GroupReport, MemberReport};
     use serde_json::json;
 

@@ -13,8 +13,8 @@ use operator_core::injection::injected_version;
 use operator_core::sharing::GroupKey;
 use operator_core::versions::{self, ReportedVersion};
 
+use crate::cache::sharing::group_namespaces;
 use crate::context::Context;
-use crate::sharing::group_namespaces;
 
 /// Returns the pods that a GroupMember of `group` selects or once selected.
 pub(crate) fn list(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {

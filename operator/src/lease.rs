@@ -14,7 +14,8 @@ use operator_core::rbac;
 use serde_json::json;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout, timeout_at};
 
-use crate::{kube_requests, status};
+use crate::k8s::kube_requests;
+use crate::status;
 
 /// Maximum interval between attempts to acquire or renew the Lease.
 const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(2);

@@ -21,8 +21,8 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests;
-use crate::watch_store::{WatchEvent, wait_for_change};
+use crate::k8s::kube_requests;
+use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 
 /// Interval for checking whether another client changed a node label.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests::NamespacedResource;
+use crate::k8s::kube_requests::NamespacedResource;
 use crate::metrics::KindLabel;
 
 /// Writes `status` to `object` if it differs from `current`, and returns whether it was written.

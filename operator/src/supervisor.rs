@@ -21,10 +21,11 @@ use crate::cli::{Arguments, Command, Switch};
 use crate::context::Context;
 use crate::controllers;
 use crate::enrolment::{ChangeNotifier, FeedHandle};
+use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
-use crate::serving::{self, ServingTls};
-use crate::{crd_discovery, enrolment, webhook};
+use crate::pki::serving::{self, ServingTls};
+use crate::{enrolment, webhook};
 
 /// Connection limits of the webhook.
 ///

@@ -22,12 +22,12 @@ use runtime::message::Message;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
+use crate::cache::fetch::NamespaceResources;
+use crate::cache::validation_cache::ValidatedNamespace;
 use crate::cli::{Arguments, Switch};
 use crate::context::Context;
-use crate::fetch::NamespaceResources;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::DecisionLabel;
-use crate::validation_cache::ValidatedNamespace;
 use live_namespaces::LiveNamespaces;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates

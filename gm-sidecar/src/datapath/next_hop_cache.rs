@@ -248,7 +248,7 @@ mod tests {
     use crate::datapath::Config;
     use crate::datapath::sockets::Sockets as EspSockets;
     use crate::firewall::nft;
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     const ROUTE: Route = Route {
         family: Family::V4,

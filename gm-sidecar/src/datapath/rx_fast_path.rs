@@ -252,7 +252,7 @@ mod tests {
 
     use super::*;
     use crate::datapath::{Config, sys};
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     const MEMBER: &str = "m-1";
     const TEST_FLOW: Flow = Flow {

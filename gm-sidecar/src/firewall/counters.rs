@@ -71,7 +71,7 @@ fn parse_counter(attributes: &[DefaultNla], table: &str) -> Option<(String, u64)
 mod tests {
     use super::*;
     use crate::firewall::nft;
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]

@@ -156,7 +156,7 @@ fn classify_message(message_type: c_int, payload: &[u8], table: &str) -> Option<
 mod tests {
     use super::*;
     use crate::firewall::nft;
-    use crate::test_netns::in_new_netns;
+    use crate::test_support::test_netns::in_new_netns;
 
     /// Runs an `nft` command and returns the resulting change. The kernel sends its events before
     /// `nft` exits.
@@ -169,7 +169,7 @@ mod tests {
     #[ignore = "needs root"]
     fn reports_only_own_table_changes_and_nat_chains() {
         in_new_netns(|| {
-            let runtime = crate::test_netns::runtime();
+            let runtime = crate::test_support::test_netns::runtime();
             runtime.block_on(async {
                 let events = RuleEvents::subscribe("m-1").expect("a socket");
                 let own = "table inet getvpn_m-1 { chain c { tcp dport 7 drop; }; }";

@@ -75,7 +75,7 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]

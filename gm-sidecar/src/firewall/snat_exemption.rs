@@ -99,7 +99,7 @@ fn ruleset(table: &str, mark: u32) -> String {
 mod tests {
     use super::*;
     use crate::firewall::nft;
-    use crate::test_netns::in_new_netns;
+    use crate::test_support::test_netns::in_new_netns;
 
     #[test]
     #[ignore = "needs root"]

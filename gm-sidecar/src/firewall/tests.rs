@@ -5,7 +5,7 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
-use crate::test_netns::{in_new_netns, ip};
+use crate::test_support::test_netns::{in_new_netns, ip};
 
 pub(super) fn test_firewall() -> Firewall {
     Firewall {

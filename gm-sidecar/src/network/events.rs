@@ -93,13 +93,13 @@ fn ignore_overflow(received: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     #[test]
     #[ignore = "needs root"]
     fn reports_only_relevant_changes() {
         in_new_netns(|| {
-            let runtime = crate::test_netns::runtime();
+            let runtime = crate::test_support::test_netns::runtime();
             runtime.block_on(async {
                 ip("link add eth0 type veth peer name far");
                 ip("link set far up");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns, unshare};
 
 use super::*;
-use crate::test_netns::{in_new_netns, ip};
+use crate::test_support::test_netns::{in_new_netns, ip};
 
 /// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
 type Addresses = (&'static str, &'static str, &'static str, &'static str);

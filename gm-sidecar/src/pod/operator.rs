@@ -316,8 +316,8 @@ mod tests {
     use axum::Router;
 
     use super::*;
-    use crate::pod::mock_operator;
-    use crate::test_netns::{in_new_netns, ip, runtime};
+    use crate::test_support::mock_operator;
+    use crate::test_support::test_netns::{in_new_netns, ip, runtime};
 
     #[tokio::test]
     async fn notifies_watchers_when_endpoint_address_changes() {

@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
     use crate::firewall::nft;
-    use crate::test_netns::{in_new_netns, ip};
+    use crate::test_support::test_netns::{in_new_netns, ip};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachProbe {
         ReachProbe {

@@ -14,7 +14,7 @@ use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
 use crate::firewall::{commit, list};
-use crate::test_netns::{in_new_netns, ip};
+use crate::test_support::test_netns::{in_new_netns, ip};
 
 const GROUP: u32 = 7;
 const CONFIG: &str = "name: pod

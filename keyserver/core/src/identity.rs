@@ -73,7 +73,7 @@ impl MemberIdentity {
         };
         Self {
             id_type: identification.id_type.0,
-            bytes: bytes,
+            bytes,
             text,
         }
     }

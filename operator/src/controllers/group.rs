@@ -39,12 +39,12 @@ use operator_core::{labels, policy};
 
 use super::shared_state::{CachedGroupState, ControllerState};
 use crate::backoff::with_jitter;
-use crate::ca_bundle;
+use crate::cache::fetch::NamespaceResources;
+use crate::cache::sharing;
+use crate::cache::validation_cache::ValidationResults;
 use crate::error::Error;
-use crate::fetch::NamespaceResources;
-use crate::sharing;
+use crate::pki::ca_bundle;
 use crate::status::{self, now};
-use crate::validation_cache::ValidationResults;
 use admin_sync::{DesiredGroup, SyncOutcome};
 use admission::KeyServerSetError;
 use key_server_set::KeyServerSetState;

@@ -30,14 +30,14 @@ use runtime::lock;
 
 use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;
+use crate::cache::sharing;
+use crate::cache::unwatched_pods::PodListing;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
 use crate::node_agents::running_nodes;
 use crate::node_agents::running_pods::{has_node_placement, join_pods};
-use crate::sharing;
 use crate::status::{self, now};
-use crate::unwatched_pods::PodListing;
 
 /// Requeue interval for detecting stale member reports.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);

@@ -19,13 +19,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::DEBOUNCE_INTERVAL;
-use crate::apply::Applier;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests::{self, NamespacedResource};
+use crate::k8s::apply::Applier;
+use crate::k8s::kube_requests::{self, NamespacedResource};
+use crate::k8s::watch_store::{WatchEvent, change_filter, wait_for_change};
 use crate::messages::NOT_PROTECTED;
-use crate::watch_store::{WatchEvent, change_filter, wait_for_change};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between periodic passes, needed because no watch event signals that a missing

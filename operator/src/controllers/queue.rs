@@ -14,8 +14,8 @@ use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::cluster_cache::ClusterCache;
-use crate::kube_requests::StaticResource;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::k8s::kube_requests::StaticResource;
 
 /// The receiving end of a queue.
 pub(super) type QueueReceiver<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;

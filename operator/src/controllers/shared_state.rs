@@ -11,14 +11,14 @@ use operator_core::key_server::inputs::Defaults;
 use runtime::lock;
 
 use super::queue::WorkQueues;
-use crate::apply::Applier;
 use crate::backoff::Backoff;
+use crate::cache::member_lists::MemberLists;
 use crate::context::Context;
+use crate::k8s::apply::Applier;
+use crate::k8s::kube_requests::StaticResource;
 use crate::key_server_client::KeyServerConnector;
-use crate::kube_requests::StaticResource;
-use crate::member_lists::MemberLists;
 use crate::messages;
-use crate::secrets::SecretReconciler;
+use crate::pki::secrets::SecretReconciler;
 
 /// State shared by all controllers.
 pub(super) struct ControllerState {

@@ -13,13 +13,13 @@ use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 
 use super::queue::WorkQueues;
-use crate::cluster_cache::ClusterCache;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::sharing;
 use crate::context::Context;
-use crate::kube_requests::StaticResource;
+use crate::k8s::kube_requests::StaticResource;
+use crate::k8s::watch_store::{self, WatchEvent, WatchStore};
 use crate::node_agents::is_agent;
 use crate::node_agents::running_pods::has_node_placement;
-use crate::sharing;
-use crate::watch_store::{self, WatchEvent, WatchStore};
 
 /// Spawns the watch event listeners on `tasks`.
 pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut JoinSet<()>) {

@@ -19,9 +19,9 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
 use super::changes::{ChangeNotifier, DEBOUNCE_INTERVAL, pod_change_filter};
+use crate::cache::sharing;
 use crate::context::Context;
-use crate::sharing;
-use crate::watch_store::{self, WatchStore};
+use crate::k8s::watch_store::{self, WatchStore};
 
 /// The pod watches for all `bypassPods` selectors. Clones share the same watches.
 #[derive(Clone, Default)]

@@ -19,10 +19,10 @@ use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use crate::cluster_cache::ClusterCache;
-use crate::kube_requests::StaticResource;
-use crate::sharing;
-use crate::watch_store::{self, WatchEvent, WatchStore};
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::sharing;
+use crate::k8s::kube_requests::StaticResource;
+use crate::k8s::watch_store::{self, WatchEvent, WatchStore};
 
 /// Delay that merges a burst of changes, such as endpoint updates during a rollout, into one
 /// wake-up.

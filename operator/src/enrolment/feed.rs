@@ -22,8 +22,8 @@ use tokio::sync::{broadcast, mpsc};
 
 use super::caller::{self, Peer};
 use super::{ChangeNotifier, EnrolmentError, EnrolmentState, member_config, record_outcome};
+use crate::cache::sharing;
 use crate::context::Context;
-use crate::sharing;
 use namespaces::NamespaceReader;
 
 /// Minimum interval between feed updates. The first change after an idle period is published

@@ -33,10 +33,11 @@ use super::caller::Caller;
 use super::changes::{ChangeScope, ChangeSubscription};
 use super::pod_environment::{is_pod_address, node_source_addresses, resolve_environment};
 use super::{EnrolmentError, EnrolmentState, network_policies};
-use crate::cluster_cache::ClusterCache;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::sharing;
+use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
-use crate::validation_cache::ValidatedNamespace;
-use crate::{group_pods, sharing};
+use crate::group_pods;
 
 /// The member configuration and the groups of one pod.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use operator_core::network_policies::{PolicyPod, allowed_traffic, depends_on_nam
 use super::EnrolmentError;
 use super::caller::Caller;
 use super::changes::{ChangeScope, ChangeSubscription};
-use crate::cluster_cache::ClusterCache;
-use crate::sharing::namespace_labels;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::sharing::namespace_labels;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
 ///

@@ -20,7 +20,7 @@ use operator_core::group_member::pods::{
 use super::changes::DEBOUNCE_INTERVAL;
 use super::{EnrolmentError, EnrolmentState, caller, record_outcome};
 use crate::context::Context;
-use crate::watch_store::{IndexKey, wait_for_change};
+use crate::k8s::watch_store::{IndexKey, wait_for_change};
 
 /// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;

@@ -13,9 +13,9 @@ use operator_core::services::PodLocation;
 
 use super::caller::Caller;
 use super::changes::API_SERVER_SERVICE;
-use crate::cluster_cache::ClusterCache;
+use crate::cache::cluster_cache::ClusterCache;
 use crate::context::Context;
-use crate::watch_store::IndexKey;
+use crate::k8s::watch_store::IndexKey;
 
 /// Returns whether `address` belongs to a watched pod that does not use the host network.
 pub(super) fn is_pod_address(cache: &ClusterCache, address: IpAddr) -> bool {

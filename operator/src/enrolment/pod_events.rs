@@ -12,7 +12,7 @@ use runtime::message::Message;
 
 use super::EnrolmentError;
 use super::caller::Caller;
-use crate::events::EventPublisher;
+use crate::k8s::events::EventPublisher;
 use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
 
 /// Time for which a problem must persist before it is reported. Brief failures at pod startup are

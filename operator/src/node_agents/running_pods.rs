@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::{readiness_gate, ready_nodes};
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests;
+use crate::k8s::kube_requests;
 
 /// Adds the named pods to their groups if their node's agent can run a member for them now. Returns
 /// the names of the pods that could not join.

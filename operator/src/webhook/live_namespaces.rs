@@ -14,8 +14,8 @@ use runtime::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 
-use crate::fetch::NamespaceResources;
-use crate::validation_cache::ValidatedNamespace;
+use crate::cache::fetch::NamespaceResources;
+use crate::cache::validation_cache::ValidatedNamespace;
 
 /// Minimum time between the starts of two lists of the same namespace.
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
@@ -123,7 +123,7 @@ mod tests {
     use std::convert::identity;
 
     use super::*;
-    use crate::fake_api_server::FakeApiServer;
+    use crate::test_support::fake_api_server::FakeApiServer;
 
     #[tokio::test]
     async fn concurrent_requests_share_one_fresh_list() {

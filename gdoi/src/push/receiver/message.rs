@@ -202,7 +202,7 @@ impl Receiver {
         deletes.no_kek = self.active_kek().is_none();
         AcceptedPush {
             spi: spi.unwrap_or(RekeySpi::ZERO),
-            sequence: sequence,
+            sequence,
             policy: content.policy,
             keys: content.keys,
             new_kek: installed,
@@ -243,10 +243,7 @@ impl KekState {
             .sequence_number()
             .map_err(|_| PushError::Malformed)?;
         if let Some(last) = self.last_sequence.filter(|last| sequence <= *last) {
-            return Err(PushError::Replayed {
-                sequence: sequence,
-                last,
-            });
+            return Err(PushError::Replayed { sequence, last });
         }
         let bytes = payloads.as_bytes();
         let signed = bytes.len().saturating_sub(signature.bytes.len());

@@ -3,7 +3,6 @@
 use crds::member_config::{FailureMode, MemberDirection};
 use std::sync::Arc;
 use std::time::Duration;
-use test_support::SeededEntropy;
 
 use gikev2::Secret;
 use gikev2::crypto::signature::PrivateKey;

@@ -10,7 +10,8 @@ use serde_json::json;
 use super::*;
 use crate::config::FailureMode;
 use crate::control;
-use crate::pod::{OperatorTrust, mock_operator};
+use crate::pod::OperatorTrust;
+use crate::test_support::mock_operator;
 
 fn report(last_failure: Option<&str>) -> Report {
     Report {

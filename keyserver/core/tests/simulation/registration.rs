@@ -13,7 +13,6 @@ use keyserver_core::outcome::{CommandError, Outcome};
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::AdminRequest;
 use keyserver_core::state::command::{Action, Command, CommandKey, Register};
-use test_support::SeededEntropy;
 
 use crate::world::{GROUP, GROUP_ID, Member, World, multicast, policy};
 

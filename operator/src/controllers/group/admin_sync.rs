@@ -17,12 +17,13 @@ use operator_core::key_server::observed::ObservedKeyServers;
 use operator_core::key_server::status::{rotation_due, truncate_rekey_request};
 use operator_core::{labels, names, policy};
 
+use crate::cache::member_lists::MemberRows;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
 use crate::error::{AdminContext as _, Error};
+use crate::group_pods;
+use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
-use crate::member_lists::MemberRows;
 use crate::status::now;
-use crate::{group_pods, kube_requests};
 
 /// Maximum age of the cached member list while the member count and key generation are unchanged.
 const MEMBER_LIST_TTL: Duration = Duration::from_secs(60);
@@ -396,7 +397,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::fixtures::group;
+    use crate::test_support::fixtures::group;
 
     #[test]
     fn recreated_group_with_new_id_does_not_match_old_group() {

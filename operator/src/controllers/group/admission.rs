@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::ca::inspect_certificate;
 use crate::controllers::shared_state::ControllerState;
 use crate::error::Error;
-use crate::kube_requests;
+use crate::k8s::kube_requests;
 
 /// An error from reconciling a group's key servers.
 pub(super) enum KeyServerSetError {

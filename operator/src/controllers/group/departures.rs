@@ -15,8 +15,8 @@ use operator_core::group_member::pods::{is_finished, is_former_member};
 use operator_core::sharing::{namespace_of_member, was_shared};
 
 use super::admin_sync::PrimarySession;
+use crate::cache::member_lists::MemberRows;
 use crate::controllers::shared_state::ControllerState;
-use crate::member_lists::MemberRows;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
 /// the next reconcile.

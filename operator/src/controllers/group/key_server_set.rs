@@ -20,12 +20,12 @@ use operator_core::names;
 use serde_json::json;
 
 use super::admission::{self, KeyServerSetError};
-use crate::apply::collect_conflicts;
+use crate::cache::fetch;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
 use crate::error::{AdminContext as _, ApiContext as _, EXPAND_CLAIM_PREFIX, Error};
-use crate::fetch;
+use crate::k8s::apply::collect_conflicts;
+use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
-use crate::kube_requests;
 use crate::metrics::StepLabel;
 
 /// Interval for rechecking the key servers' Secrets when their inputs have not changed.

@@ -8,10 +8,10 @@ use operator_core::group_member::pods::{MemberPod, group_members_for_pod, is_orp
 use operator_core::key_server::status::MemberCounts;
 use operator_core::sharing::GroupKey;
 
+use crate::cache::member_lists::MemberRows;
+use crate::cache::sharing;
 use crate::context::Context;
 use crate::controllers::shared_state::CachedGroupState;
-use crate::member_lists::MemberRows;
-use crate::sharing;
 use crate::status::now;
 
 /// Counts the members of `group`. `rows` is the key servers' member list, or `None` if they did not

@@ -6,9 +6,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::key_server::status::{GroupStatusInputs, status_with_conditions};
 use operator_core::migration::{MigrationPlanner, networks};
 
-use crate::cluster_cache::ClusterCache;
-use crate::member_lists::MemberRows;
-use crate::sharing;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::member_lists::MemberRows;
+use crate::cache::sharing;
 use crate::status::now;
 
 fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {

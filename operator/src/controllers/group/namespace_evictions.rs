@@ -10,8 +10,8 @@ use crds::admin::status::MemberRow;
 use operator_core::sharing::namespace_of_member;
 
 use super::admin_sync::PrimarySession;
+use crate::cache::member_lists::MemberRows;
 use crate::error::{AdminContext as _, Error};
-use crate::member_lists::MemberRows;
 
 impl PrimarySession<'_> {
     /// Evicts the members outside the `admitted` namespaces and returns the remaining members.

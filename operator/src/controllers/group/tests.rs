@@ -11,8 +11,8 @@ use super::*;
 use crate::cli::Arguments;
 use crate::context::Context;
 use crate::controllers::queue::WorkQueues;
-use crate::fake_api_server::FakeApiServer;
 use crate::metrics::Metrics;
+use crate::test_support::fake_api_server::FakeApiServer;
 
 const GROUP_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan/getvpngroups/news";
 const CONFIG_MAP_PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";

@@ -14,10 +14,11 @@ use operator_core::migration::{self, MigrationPlanner, pods};
 use operator_core::sharing::GroupKey;
 use runtime::{clock, lock};
 
+use crate::cache::sharing;
+use crate::cache::unwatched_pods;
 use crate::context::Context;
 use crate::error::Error;
 use crate::status::now;
-use crate::{sharing, unwatched_pods};
 
 /// A GroupMember that its group has accepted.
 pub(super) struct AcceptedMember<'a> {

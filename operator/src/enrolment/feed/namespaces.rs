@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::Pod;
 use operator_core::feed::{Cluster, Namespace, RosterPod};
 use operator_core::services::feed_services;
 
+use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
 use crate::enrolment::member_config;
-use crate::validation_cache::ValidatedNamespace;
 
 /// Incremental converter that tracks the source objects of each [`RosterPod`] and reconverts only
 /// those that changed.

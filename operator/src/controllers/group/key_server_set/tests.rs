@@ -6,7 +6,7 @@ use operator_core::key_server::inputs::Defaults;
 use operator_core::key_server::observed::StatefulSetView;
 
 use super::*;
-use crate::fixtures::group;
+use crate::test_support::fixtures::group;
 
 /// Returns a client for a fake API server that has one key server PVC of the given size.
 fn client_with_claim(size: &'static str) -> Client {

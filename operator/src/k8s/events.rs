@@ -4,7 +4,7 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, ResourceExt};
 use runtime::message::{Message, Severity};
 
-use crate::kube_requests::StaticResource;
+use crate::k8s::kube_requests::StaticResource;
 
 /// The `reportingController` of the operator's Events.
 const REPORTING_CONTROLLER: &str = "getvpn.dev/operator";
@@ -87,8 +87,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fixtures::group;
     use crate::messages::POLICY_REJECTED;
+    use crate::test_support::fixtures::group;
 
     #[tokio::test]
     async fn deduplicates_events_only_for_unchanged_object() {

@@ -13,8 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use super::*;
-use crate::fake_api_server::FakeApiServer;
-use crate::threat_model;
+use crate::test_support::fake_api_server::FakeApiServer;
+use crate::test_support::threat_model;
 
 const THREAT_MODEL_SECTION: &str = "## Whom the webhook answers";
 

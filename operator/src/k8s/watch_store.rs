@@ -22,7 +22,7 @@ use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use crate::kube_requests::{NamespacedResource, StaticResource};
+use crate::k8s::kube_requests::{NamespacedResource, StaticResource};
 use index::{Index, IndexFn};
 
 pub use index::IndexKey;

@@ -30,7 +30,7 @@ use serde_json::json;
 use crate::ca::{CaError, MemberCertificate, requested_name};
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests::NamespacedResource;
+use crate::k8s::kube_requests::NamespacedResource;
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
 

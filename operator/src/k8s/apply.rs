@@ -20,9 +20,9 @@ use runtime::lock;
 use serde::Serialize;
 
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests::NamespacedResource;
+use crate::k8s::kube_requests::NamespacedResource;
+use crate::k8s::watch_store::WatchStore;
 use crate::metrics::{KindLabel, Metrics};
-use crate::watch_store::WatchStore;
 
 /// Resource version that makes an apply succeed only if the object does not exist yet.
 ///
@@ -302,7 +302,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fake_api_server::FakeApiServer;
+    use crate::test_support::fake_api_server::FakeApiServer;
 
     const PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
 

@@ -6,7 +6,7 @@ use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
-use crate::test_netns::{in_new_netns, ip};
+use crate::test_support::test_netns::{in_new_netns, ip};
 
 const PROTECT: Treatment = Treatment::Protect {
     outbound: true,
@@ -80,7 +80,7 @@ fn set_up_gateway() {
 fn with_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, setup: fn()) {
     in_new_netns(move || {
         setup();
-        let runtime = crate::test_netns::runtime();
+        let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
             let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
             let network = Network::open(&config, &protected, "getvpn0").await;
@@ -293,7 +293,7 @@ fn new_plan_fully_replaces_previous_routing() {
         ip("route add default via 192.0.2.2");
         ip("route add default via 2001:db8::2");
         ip("tuntap add mode tun getvpn0");
-        let runtime = crate::test_netns::runtime();
+        let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
             let mut network =
                 Network::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")

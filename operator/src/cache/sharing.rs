@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use operator_core::labels::Labels;
 use operator_core::sharing::{self, GroupKey};
 
-use crate::cluster_cache::ClusterCache;
+use crate::cache::cluster_cache::ClusterCache;
 
 /// The label that Kubernetes sets to the name of each namespace.
 const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";

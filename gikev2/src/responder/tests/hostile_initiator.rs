@@ -21,7 +21,7 @@ use crate::wire::{
 };
 use crate::{Entropy, Secret};
 
-use super::{Config, Event, RegistrationRejection, RejectReason, Responder};
+use crate::responder::{Config, Event, RegistrationRejection, RejectReason, Responder};
 
 struct CounterEntropy(u64);
 

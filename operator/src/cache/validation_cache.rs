@@ -14,9 +14,9 @@ use operator_core::sharing::GroupKey;
 use runtime::lock;
 use self_cell::self_cell;
 
-use crate::cluster_cache::ClusterCache;
-use crate::fetch::NamespaceResources;
-use crate::sharing;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::fetch::NamespaceResources;
+use crate::cache::sharing;
 
 /// The results of validating the resources in a namespace.
 pub struct ValidationResults<'a> {

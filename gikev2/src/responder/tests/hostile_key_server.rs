@@ -19,8 +19,8 @@ use crate::wire::{
 };
 use crate::{Entropy, Secret};
 
-use super::ike_sa::IkeSa;
-use super::{Config, Event, Grant, GrantKeys, RegistrationHandle, Responder};
+use crate::responder::ike_sa::IkeSa;
+use crate::responder::{Config, Event, Grant, GrantKeys, RegistrationHandle, Responder};
 
 pub(super) const SPI: Spi = Spi(0x1234);
 
@@ -214,7 +214,7 @@ fn member_rejects_transport_mode_and_notifies_key_server() {
     for transport in [true, false] {
         let mut server = HostileKeyServer::new(|_| {});
         let handle = server.expect_registration();
-        if let super::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state
+        if let crate::responder::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state
             && transport
         {
             let notify = Notify::empty(NotifyType::USE_TRANSPORT_MODE);
@@ -310,7 +310,7 @@ fn private_extensions_are_disabled_without_vendor_id() {
     // Simulate a third-party key server that uses the same private-use numbers for other purposes
     // and sends them to every member.
     server.sa().peer.is_getvpn = true;
-    if let super::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state {
+    if let crate::responder::ike_sa::State::AwaitingDecision(pending) = &mut server.sa().state {
         pending.supports_rekey_acks = true;
     }
     let grant = Grant {

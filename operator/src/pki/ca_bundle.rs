@@ -14,14 +14,14 @@ use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{labels, names};
 use serde_json::json;
 
-use crate::apply::Applier;
 use crate::backoff::Backoff;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests;
-use crate::serving::ServingTls;
-use crate::watch_store::WatchStore;
+use crate::k8s::apply::Applier;
+use crate::k8s::kube_requests;
+use crate::k8s::watch_store::WatchStore;
+use crate::pki::serving::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kube::ResourceExt;
 
-use crate::kube_requests::StaticResource;
+use crate::k8s::kube_requests::StaticResource;
 
 /// A property by which objects are looked up.
 #[derive(Debug, PartialEq, Eq, Hash)]

@@ -20,15 +20,15 @@ use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::apply::{Applier, check_ownership, collect_conflicts};
 use crate::ca::secret_string;
 use crate::ca::{
     Ca, CaError, CaStore, CertificateUsage, IssueError, IssuedCertificate, Subject,
     inspect_certificate,
 };
+use crate::cache::fetch::CLAIM_DISPLAY_NAME;
 use crate::error::{ApiContext as _, Error};
-use crate::fetch::CLAIM_DISPLAY_NAME;
-use crate::kube_requests;
+use crate::k8s::apply::{Applier, check_ownership, collect_conflicts};
+use crate::k8s::kube_requests;
 use crate::metrics::Metrics;
 
 /// Creates and renews the Secrets of key servers.

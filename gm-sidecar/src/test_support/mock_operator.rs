@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// Serves `router` as `operator.test` with a new CA and writes the enrolment files to `directory`.
 /// Returns the CA's fingerprint.
-pub(super) async fn start(directory: &Path, router: Router) -> String {
+pub(crate) async fn start(directory: &Path, router: Router) -> String {
     let ca_key = KeyPair::generate().expect("a key");
     let mut ca_params = CertificateParams::default();
     ca_params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

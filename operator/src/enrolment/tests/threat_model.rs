@@ -12,11 +12,11 @@ use runtime::health::Health;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::*;
 use crate::cli::Arguments;
-use crate::fake_api_server::FakeApiServer;
+use crate::enrolment::*;
 use crate::metrics::Metrics;
-use crate::threat_model;
+use crate::test_support::fake_api_server::FakeApiServer;
+use crate::test_support::threat_model;
 
 const THREAT_MODEL_SECTION: &str = "## Who gets a member's certificate from the operator";
 const CORE_API_PATH: &str = "/api/v1/namespaces/wan";
@@ -189,7 +189,7 @@ async fn certificate_issuance_matches_threat_model() {
         context,
         identity: watch::channel(Arc::new(identity)).1,
         changes: ChangeNotifier::default(),
-        feeds: super::FeedHandle::default(),
+        feeds: crate::enrolment::FeedHandle::default(),
         bypass_pods: BypassPodWatches::default(),
         pod_events: PodEvents::default(),
         review_limiter: ReviewLimiter::default(),

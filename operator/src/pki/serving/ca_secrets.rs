@@ -11,7 +11,7 @@ use operator_core::{labels, rbac};
 use zeroize::Zeroizing;
 
 use crate::ca::Ca;
-use crate::kube_requests;
+use crate::k8s::kube_requests;
 
 /// Name of the Secret that stores the next CA.
 const NEXT_CA_SECRET: &str = "getvpn-operator-serving-next";
@@ -120,7 +120,7 @@ fn required_entry(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_api_server::FakeApiServer;
+    use crate::test_support::fake_api_server::FakeApiServer;
 
     const PATH: &str = "/api/v1/namespaces/getvpn-system/secrets/getvpn-operator-serving";
 

@@ -6,8 +6,8 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::*;
-use crate::fake_api_server::FakeApiServer;
-use crate::fixtures::group;
+use crate::test_support::fake_api_server::FakeApiServer;
+use crate::test_support::fixtures::group;
 
 fn defaults() -> Defaults {
     Defaults {

@@ -8,9 +8,9 @@ use kube::ResourceExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::shared_state::ControllerState;
-use super::{group, member};
-use crate::fake_api_server::FakeApiServer;
+use crate::controllers::shared_state::ControllerState;
+use crate::controllers::{group, member};
+use crate::test_support::fake_api_server::FakeApiServer;
 
 const PODS: &str = "/api/v1/namespaces/wan/pods";
 

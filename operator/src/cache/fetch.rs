@@ -17,10 +17,10 @@ use operator_core::key_server::storage::ClaimView;
 use operator_core::sharing::GroupKey;
 use operator_core::{labels, names};
 
-use crate::cluster_cache::ClusterCache;
+use crate::cache::cluster_cache::ClusterCache;
+use crate::cache::sharing;
 use crate::error::{ApiContext as _, Error};
-use crate::kube_requests::{self, NamespacedResource};
-use crate::sharing;
+use crate::k8s::kube_requests::{self, NamespacedResource};
 
 /// Name for a PersistentVolumeClaim in error messages.
 pub(crate) const CLAIM_DISPLAY_NAME: &str = "volume claim";

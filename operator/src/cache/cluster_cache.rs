@@ -17,7 +17,7 @@ use operator_core::lists::sorted_unique;
 use tokio::task::JoinSet;
 
 use crate::cli::Arguments;
-use crate::watch_store::{self, IndexKey, WatchStore};
+use crate::k8s::watch_store::{self, IndexKey, WatchStore};
 
 /// The operator's view of the cluster: one watch store per resource kind.
 #[derive(Clone)]

@@ -1,0 +1,4 @@
+//! Helpers for the unit tests of this crate.
+
+pub(crate) mod mock_operator;
+pub(crate) mod test_netns;

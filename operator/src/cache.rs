@@ -1,0 +1,10 @@
+//! In-memory state that controllers and endpoints read: watched objects, validation results and
+//! reports.
+
+pub mod cluster_cache;
+pub mod fetch;
+pub mod member_lists;
+pub mod reports;
+pub(crate) mod sharing;
+pub mod unwatched_pods;
+pub mod validation_cache;

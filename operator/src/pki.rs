@@ -1,0 +1,6 @@
+//! Issues, renews and publishes certificates, using the CAs of [`crate::ca`].
+
+pub mod ca_bundle;
+pub mod certificate_requests;
+pub mod secrets;
+pub mod serving;
