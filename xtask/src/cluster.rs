@@ -1,4 +1,5 @@
-//! `cargo xtask cluster`: a real Kubernetes on this machine, in namespaces of its own.
+//! `cargo xtask cluster`: manages a real Kubernetes cluster that runs in Linux namespaces on this
+//! host.
 
 mod install;
 
@@ -16,22 +17,22 @@ use e2e_cluster::up::UpOptions;
 use e2e_cluster::{down, forward, host, kubectl, load, status, up, volumes};
 
 use crate::nextest::Stage;
-use crate::stage::Run;
+use crate::stage::TestRun;
 pub(crate) use install::install_chart;
 
-/// How many nodes a cluster has unless asked for another number.
-const NODES: u8 = 2;
+/// Default number of nodes.
+const DEFAULT_NODE_COUNT: u8 = 2;
 
-/// Whether a cluster can run on this machine: asked before anything long is done for it.
-pub(crate) fn check() -> Result<()> {
+/// Checks that this host can run a cluster. Call this before slow steps, to fail early.
+pub(crate) fn check_prerequisites() -> Result<()> {
     host::check_prerequisites(&ClusterPaths::from_environment()?)
 }
 
-/// A cluster for tests, beside one that the user may have running.
-pub(crate) struct Own(ClusterPaths);
+/// A temporary cluster for tests, separate from any cluster that the developer has running.
+pub(crate) struct TempCluster(ClusterPaths);
 
-impl Own {
-    /// Describes a cluster whose state is in `target/NAME`. Nothing is started.
+impl TempCluster {
+    /// Creates a handle for a cluster with its state in `target/NAME`. Does not start the cluster.
     pub(crate) fn new(name: &str) -> Result<Self> {
         Ok(Self(ClusterPaths {
             state: std::path::absolute(crate::target_directory().join(name))?,
@@ -39,18 +40,22 @@ impl Own {
         }))
     }
 
-    pub(crate) fn place(&self) -> &ClusterPaths {
+    pub(crate) fn paths(&self) -> &ClusterPaths {
         &self.0
     }
 
-    /// Calls `work`, and then removes the cluster, also after an error or Ctrl-C.
-    pub(crate) fn remove_after(&self, run: &Run, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Calls `work` and then removes the cluster, even after an error or Ctrl-C.
+    pub(crate) fn remove_after(
+        &self,
+        run: &TestRun,
+        work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let result = work();
-        run.call(&format!("remove {}", self.0.name()), || down::down(&self.0));
+        run.check_fn(&format!("remove {}", self.0.name()), || down::down(&self.0));
         result
     }
 
-    /// Returns `cargo xtask cluster` with these arguments, for this cluster.
+    /// Returns a `cargo xtask cluster` command that targets this cluster.
     pub(crate) fn xtask(&self, arguments: &[&str]) -> Command {
         let mut command = crate::workspace::xtask();
         command
@@ -60,8 +65,8 @@ impl Own {
         command
     }
 
-    /// Lets the tests of a stage use this cluster, which must be running.
-    pub(crate) fn connect(&self, stage: Stage) -> Result<Stage> {
+    /// Points the tests of `stage` at this cluster, which must be running.
+    pub(crate) fn configure_stage(&self, stage: Stage) -> Result<Stage> {
         Ok(stage
             .env("GETVPN_CLUSTER_DIR", &self.0.state)
             .env("GETVPN_KUBECONFIG", self.0.kubeconfig())
@@ -69,19 +74,19 @@ impl Own {
     }
 }
 
-/// In what clusters differ.
+/// Options that select the cluster's flavor, pod network and versions.
 #[derive(clap::Args)]
-pub(crate) struct Kind {
-    /// As whose cluster: `plain`, `cloud` (long names of nodes, zones, a link for each pod) or
-    /// `hardened` (the same with Pod Security `restricted` and quotas); `plain` unless another one
-    /// runs
+pub(crate) struct ClusterArgs {
+    /// Kind of cluster to imitate: `plain`, `cloud` (long node names, zones, a point-to-point link
+    /// per pod) or `hardened` (`cloud` plus Pod Security `restricted` and quotas); defaults to the
+    /// running cluster's kind, or `plain`
     #[arg(long, value_name = "KIND")]
     like: Option<ClusterFlavor>,
-    /// Addresses of pods, 16 bits of network; 10.244.0.0/16 unless a cluster with others runs
+    /// Pod CIDR, which must be a /16; defaults to the running cluster's pod CIDR, or 10.244.0.0/16
     #[arg(long)]
     pod_network: Option<PodNetwork>,
-    /// Last byte of what every node has among its pods' addresses, where probes come from: 1 with
-    /// most network plugins, any with Cilium; without it nodes differ
+    /// Last byte of each node's address in its pod subnet, the source of kubelet probes (1 with
+    /// most CNI plugins, arbitrary with Cilium); varies by node if omitted
     #[arg(long, requires = "pod_network", value_parser = clap::value_parser!(u8).range(1..=254))]
     pod_gateway: Option<u8>,
     /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
@@ -89,7 +94,7 @@ pub(crate) struct Kind {
     oldest: bool,
 }
 
-impl Kind {
+impl ClusterArgs {
     fn network(&self) -> Option<PodNetwork> {
         let network = self.pod_network?;
         Some(match self.pod_gateway {
@@ -99,109 +104,109 @@ impl Kind {
     }
 }
 
-/// What to do with the cluster.
+/// Subcommands of `cargo xtask cluster`.
 #[derive(clap::Subcommand)]
 pub(crate) enum Action {
-    /// Bring the cluster up: downloads or builds Kubernetes once, then takes about 15 seconds;
-    /// repeated, it starts what is missing
+    /// Start the cluster, or only its missing components; takes about 15 seconds after a one-time
+    /// download or build of Kubernetes
     Up {
-        /// How many nodes
-        #[arg(long, default_value_t = NODES)]
+        /// Number of nodes
+        #[arg(long, default_value_t = DEFAULT_NODE_COUNT)]
         nodes: u8,
         #[command(flatten)]
-        kind: Kind,
+        kind: ClusterArgs,
     },
-    /// End the cluster and remove everything of it but the built programs
+    /// Stop the cluster and remove everything except the cached binaries
     Down,
-    /// Show programs, nodes and pods
+    /// Show the cluster's processes, nodes and pods
     Status,
-    /// Download or build the programs of the cluster, and Helm, without starting anything
+    /// Download or build the cluster binaries and Helm without starting anything
     Build,
-    /// Build our images, load them into the nodes and install the chart, or upgrade to them
+    /// Build the getvpn images, load them into the nodes, and install or upgrade the chart
     Install {
-        /// Build profile of our programs
+        /// Cargo profile for the getvpn binaries
         #[arg(long, default_value = "dev")]
         profile: String,
-        /// Load the images that were packed last, and build nothing
+        /// Skip the build and load the most recently built images
         #[arg(long, hide = true)]
         packed: bool,
     },
-    /// All in one: bring the cluster up, install, apply the quickstart, show that its traffic is
+    /// Start the cluster, install getvpn, apply the quickstart and show that its traffic is
     /// encrypted
     Quickstart {
-        /// Build profile of our programs
+        /// Cargo profile for the getvpn binaries
         #[arg(long, default_value = "dev")]
         profile: String,
         #[command(flatten)]
-        kind: Kind,
+        kind: ClusterArgs,
     },
     /// Load image archives into every node
     Load {
-        /// Archives in OCI layout or of `docker save`
+        /// Image archives in OCI layout or `docker save` format
         #[arg(required = true)]
         archives: Vec<PathBuf>,
     },
     /// Run a command inside a machine of the cluster: `control`, `node-1`, `node-2`
     Exec {
-        /// The machine
+        /// Name of the machine
         machine: String,
         /// The command and its arguments
         #[arg(required = true, last = true)]
         command: Vec<String>,
     },
-    /// Print shell lines that make kubectl and helm of the cluster, and our plugin, the default
-    /// ones
+    /// Print shell exports that set KUBECONFIG and put the cluster's kubectl, helm and the getvpn
+    /// plugin on the PATH
     Env,
-    /// Hand connections from the loopback address on to the API server
+    /// Forward connections from a loopback port to the API server
     #[command(hide = true)]
     Forward,
-    /// Make and remove the volumes of claims
+    /// Provision and delete volumes for PersistentVolumeClaims
     #[command(hide = true)]
     Volumes,
 }
 
 pub(crate) fn run(action: &Action) -> Result<()> {
-    let place = ClusterPaths::from_environment()?;
+    let paths = ClusterPaths::from_environment()?;
     match action {
-        Action::Up { nodes, kind } => bring_up(&place, *nodes, kind),
+        Action::Up { nodes, kind } => bring_up(&paths, *nodes, kind),
         Action::Down => {
-            down::down(&place)?;
+            down::down(&paths)?;
             println!(
-                "no cluster runs; built programs stay in {}",
-                place.cache.display()
+                "the cluster is down; cached binaries remain in {}",
+                paths.cache.display()
             );
             Ok(())
         }
-        Action::Status => show(&place),
-        Action::Build => up::build(&place, Versions::Current),
+        Action::Status => print_status(&paths),
+        Action::Build => up::build(&paths, Versions::Current),
         Action::Install { profile, packed } => {
-            if status::status(&place)?.is_none() {
-                bail!("no cluster runs: `cargo xtask cluster up`");
+            if status::status(&paths)?.is_none() {
+                bail!("no cluster is running; run `cargo xtask cluster up`");
             }
             if !packed {
                 crate::images::pack_all(profile)?;
             }
-            install::install(&place)
+            install::install(&paths)
         }
         Action::Quickstart { profile, kind } => {
-            check()?;
+            check_prerequisites()?;
             crate::images::pack_all(profile)?;
-            bring_up(&place, NODES, kind)?;
-            install::install(&place)?;
+            bring_up(&paths, DEFAULT_NODE_COUNT, kind)?;
+            install::install(&paths)?;
             install::quickstart(profile)
         }
-        Action::Load { archives } => load_all(&place, archives),
-        Action::Exec { machine, command } => exec(&place, machine, command),
-        Action::Env => print_environment(&place),
-        Action::Forward => forward::serve(&place),
-        Action::Volumes => volumes::serve(&place),
+        Action::Load { archives } => load_all(&paths, archives),
+        Action::Exec { machine, command } => exec(&paths, machine, command),
+        Action::Env => print_environment(&paths),
+        Action::Forward => forward::serve(&paths),
+        Action::Volumes => volumes::serve(&paths),
     }
 }
 
-fn bring_up(place: &ClusterPaths, nodes: u8, kind: &Kind) -> Result<()> {
-    // A build may have replaced the file of the running program.
-    let this = std::env::current_exe().ok().filter(|file| file.is_file());
-    let this = this.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
+fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
+    // Fall back to the default path if a rebuild has replaced the running executable.
+    let xtask_exe = std::env::current_exe().ok().filter(|file| file.is_file());
+    let xtask_exe = xtask_exe.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
     let options = UpOptions {
         nodes,
         pods: kind.network(),
@@ -211,38 +216,38 @@ fn bring_up(place: &ClusterPaths, nodes: u8, kind: &Kind) -> Result<()> {
         } else {
             Versions::Current
         },
-        helper_command: vec![this, "cluster".into()],
+        helper_command: vec![xtask_exe, "cluster".into()],
     };
-    up::up(place, &options)?;
+    up::up(paths, &options)?;
     println!(
-        "\nThe cluster runs. In this shell:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl get pods --all-namespaces\n\nEnd it with `cargo xtask cluster down`."
+        "\nThe cluster is running. To use it in this shell:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl get pods --all-namespaces\n\nStop it with `cargo xtask cluster down`."
     );
     Ok(())
 }
 
-fn show(place: &ClusterPaths) -> Result<()> {
-    let Some((page, whole)) = status::status(place)? else {
-        bail!("no cluster runs: `cargo xtask cluster up`");
+fn print_status(paths: &ClusterPaths) -> Result<()> {
+    let Some((report, healthy)) = status::status(paths)? else {
+        bail!("no cluster is running; run `cargo xtask cluster up`");
     };
-    print!("{page}");
-    if !whole {
-        bail!("not everything runs: `cargo xtask cluster up` starts what is missing");
+    print!("{report}");
+    if !healthy {
+        bail!("some components are not running; run `cargo xtask cluster up` to start them");
     }
     Ok(())
 }
 
-fn load_all(place: &ClusterPaths, archives: &[PathBuf]) -> Result<()> {
+fn load_all(paths: &ClusterPaths, archives: &[PathBuf]) -> Result<()> {
     for archive in archives {
-        load::load(place, archive)?;
+        load::load(paths, archive)?;
         println!("loaded {}", archive.display());
     }
     Ok(())
 }
 
-fn exec(place: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
-    let records = ProcessTable::read(&place.state)?;
-    let machine =
-        Machine::find(&records, machine).with_context(|| format!("no machine `{machine}` runs"))?;
+fn exec(paths: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
+    let records = ProcessTable::read(&paths.state)?;
+    let machine = Machine::find(&records, machine)
+        .with_context(|| format!("machine `{machine}` is not running"))?;
     let status = machine
         .enter()
         .args(command)
@@ -251,21 +256,21 @@ fn exec(place: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
     std::process::exit(status.code().unwrap_or(1));
 }
 
-fn print_environment(place: &ClusterPaths) -> Result<()> {
-    let plugin = std::path::absolute(crate::workspace::program_directory().join("kubectl-getvpn"))?;
-    let development =
-        std::path::absolute(crate::workspace::development_directory().join("kubectl-getvpn"))?;
-    let built = |file: &PathBuf| std::fs::metadata(file).and_then(|it| it.modified()).ok();
-    let plugin = std::cmp::max_by_key(plugin, development, built);
-    // Helm is beside kubectl.
-    let programs = [kubectl::kubectl_path(place)?, plugin];
+fn print_environment(paths: &ClusterPaths) -> Result<()> {
+    let plugin =
+        std::path::absolute(crate::workspace::production_bin_dir().join("kubectl-getvpn"))?;
+    let development = std::path::absolute(crate::workspace::dev_bin_dir().join("kubectl-getvpn"))?;
+    let modified_time = |file: &PathBuf| std::fs::metadata(file).and_then(|it| it.modified()).ok();
+    let plugin = std::cmp::max_by_key(plugin, development, modified_time);
+    // Helm is in the same directory as kubectl, so it needs no `PATH` entry of its own.
+    let programs = [kubectl::kubectl_path(paths)?, plugin];
     let directories: Vec<String> = programs
         .iter()
         .filter_map(|program| program.parent())
         .map(Path::display)
         .map(|path| path.to_string())
         .collect();
-    println!("export KUBECONFIG={}", place.kubeconfig().display());
+    println!("export KUBECONFIG={}", paths.kubeconfig().display());
     println!("export PATH={}:$PATH", directories.join(":"));
     Ok(())
 }

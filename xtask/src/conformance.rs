@@ -1,8 +1,8 @@
-//! `cargo xtask conformance`: which behaviours of a GET VPN are shown, by which tests.
+//! `cargo xtask conformance`: maps each GET VPN behaviour to the tests that cover it.
 //!
-//! The behaviours are numbered in `docs/reference/get-vpn.tsv`. A test names those it shows in a
-//! comment right above it, `// GET VPN rows 12, 14-16`. A row that no test can show has its reason
-//! in `docs/reference/get-vpn-exceptions.tsv`.
+//! The behaviours are numbered rows in `docs/reference/get-vpn.tsv`. A test lists the rows it
+//! covers in a marker comment directly above it, such as `// GET VPN rows 12, 14-16`. Rows that
+//! cannot be tested are listed with a reason in `docs/reference/get-vpn-exceptions.tsv`.
 
 mod markers;
 mod page;
@@ -16,94 +16,97 @@ use anyhow::{Context, Result, bail};
 
 use crate::root;
 pub(crate) use markers::ignore_reasons;
-pub(crate) use results::{Outcome, Results, function_name};
+pub(crate) use results::{Outcome, TestResults, function_name};
 
-const PAGE: &str = "docs/reference/conformance.md";
+const PAGE_PATH: &str = "docs/reference/conformance.md";
 
 /// Options of `cargo xtask conformance`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Change nothing; fail when the page is not current
+    /// Fail if the conformance page is out of date, instead of rewriting it
     #[arg(long)]
     check: bool,
-    /// Do not ask whether the tests passed in the last `cargo xtask test`
+    /// Skip checking that the tests passed in the last `cargo xtask test`
     #[arg(long)]
     without_results: bool,
 }
 
-/// Writes or checks the page, prints the counts, and fails on a row without a passing test or a
-/// reason.
+/// Writes or checks the conformance page and prints a summary. Fails if a row has neither a passing
+/// test nor a documented exception.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let survey = Survey::take()?;
-    let text = page::render(&survey);
+    let coverage = Coverage::load()?;
+    let text = page::render(&coverage);
     if arguments.check {
-        compare(&text)?;
+        ensure_page_matches(&text)?;
     } else {
-        fs::write(root().join(PAGE), &text).with_context(|| format!("cannot write {PAGE}"))?;
+        fs::write(root().join(PAGE_PATH), &text)
+            .with_context(|| format!("cannot write {PAGE_PATH}"))?;
     }
-    println!("{}", survey.counts());
+    println!("{}", coverage.summary());
     if !arguments.without_results {
         check_results()?;
     }
-    let open = survey.open();
-    if !open.is_empty() {
+    let uncovered = coverage.uncovered_rows();
+    if !uncovered.is_empty() {
         bail!(
-            "{} rows have neither a test nor a reason: {}",
-            open.len(),
-            rows::spans(&open)
+            "{} conformance rows have neither a test nor a documented exception: {}",
+            uncovered.len(),
+            rows::format_ranges(&uncovered)
         );
     }
     Ok(())
 }
 
-/// Fails unless every test that claims a row passed in the last run.
+/// Checks that every test with a conformance marker passed in the last run.
 pub(crate) fn check_results() -> Result<()> {
-    let unproven = results::read()?.unproven(&markers::find()?);
-    if !unproven.is_empty() {
+    let not_passed = results::read()?.list_not_passed(&markers::find_marked_tests()?);
+    if !not_passed.is_empty() {
         bail!(
             "these tests did not pass in the last `cargo xtask test`:\n  {}",
-            unproven.join("\n  ")
+            not_passed.join("\n  ")
         );
     }
     Ok(())
 }
 
 pub(crate) fn check_page() -> Result<()> {
-    compare(&page::render(&Survey::take()?))
+    ensure_page_matches(&page::render(&Coverage::load()?))
 }
 
-fn compare(text: &str) -> Result<()> {
-    let found = fs::read_to_string(root().join(PAGE)).unwrap_or_default();
+fn ensure_page_matches(text: &str) -> Result<()> {
+    let found = fs::read_to_string(root().join(PAGE_PATH)).unwrap_or_default();
     if found != text {
-        bail!("{PAGE} is not current; run `cargo xtask conformance`");
+        bail!("{PAGE_PATH} is out of date; run `cargo xtask conformance`");
     }
     Ok(())
 }
 
-/// Rows, the tests that claim them, and the reasons of those that nothing shows.
-pub(crate) struct Survey {
+/// The conformance rows, the tests that cover them and the exceptions for untestable rows.
+pub(crate) struct Coverage {
     rows: Vec<rows::Row>,
     exceptions: BTreeMap<u16, String>,
-    tests: Vec<markers::Test>,
+    tests: Vec<markers::MarkedTest>,
 }
 
-impl Survey {
-    fn take() -> Result<Self> {
+impl Coverage {
+    fn load() -> Result<Self> {
         let rows = rows::read()?;
         let exceptions = rows::read_exceptions()?;
-        let tests = markers::find()?;
+        let tests = markers::find_marked_tests()?;
         let known = |number: u16| rows.iter().any(|row| row.number == number);
         for test in &tests {
             if let Some(number) = test.rows.iter().find(|number| !known(**number)) {
-                bail!("{}: there is no row {number}", test.place());
+                bail!("{}: unknown conformance row {number}", test.location());
             }
         }
         for &number in exceptions.keys() {
             if !known(number) {
-                bail!("exceptions: there is no row {number}");
+                bail!("the exceptions file lists unknown conformance row {number}");
             }
             if tests.iter().any(|test| test.rows.contains(&number)) {
-                bail!("row {number} has a reason not to be shown, and a test that shows it");
+                bail!(
+                    "conformance row {number} is listed as an exception but is covered by a test"
+                );
             }
         }
         Ok(Self {
@@ -113,34 +116,35 @@ impl Survey {
         })
     }
 
-    fn tests_of(&self, number: u16) -> Vec<&markers::Test> {
+    fn tests_for_row(&self, number: u16) -> Vec<&markers::MarkedTest> {
         self.tests
             .iter()
             .filter(|test| test.rows.contains(&number))
             .collect()
     }
 
-    /// The row whose test serves for this one too, for rows that only say "See N".
-    fn shown(&self, row: &rows::Row) -> bool {
-        let has_test = |number: &u16| !self.tests_of(*number).is_empty();
-        has_test(&row.number) || (!row.see.is_empty() && row.see.iter().all(has_test))
+    /// Returns whether `row` has a test, or is a "See N" reference to rows that all have tests.
+    fn is_covered(&self, row: &rows::Row) -> bool {
+        let has_test = |number: &u16| !self.tests_for_row(*number).is_empty();
+        has_test(&row.number)
+            || (!row.referenced_rows.is_empty() && row.referenced_rows.iter().all(has_test))
     }
 
-    fn open(&self) -> Vec<u16> {
+    fn uncovered_rows(&self) -> Vec<u16> {
         self.rows
             .iter()
-            .filter(|row| !self.shown(row) && !self.exceptions.contains_key(&row.number))
+            .filter(|row| !self.is_covered(row) && !self.exceptions.contains_key(&row.number))
             .map(|row| row.number)
             .collect()
     }
 
-    fn counts(&self) -> String {
-        let shown = self.rows.iter().filter(|row| self.shown(row)).count();
-        let open = self.open().len();
+    fn summary(&self) -> String {
+        let covered = self.rows.iter().filter(|row| self.is_covered(row)).count();
+        let uncovered = self.uncovered_rows().len();
         format!(
-            "{} rows: {shown} shown, {} with a reason, {open} open",
+            "{} rows: {covered} shown, {} with a reason, {uncovered} open",
             self.rows.len(),
-            self.rows.len() - shown - open
+            self.rows.len() - covered - uncovered
         )
     }
 }

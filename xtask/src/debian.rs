@@ -1,8 +1,8 @@
-//! What we take from Debian: programs with exactly the shared libraries that they need, public
-//! certificate authorities, and what the packages say about themselves.
+//! Collects Debian files for container images: binaries with their shared libraries, public CA
+//! certificates and package metadata.
 //!
-//! For this machine's architecture the installed files are used; for another one packages are
-//! downloaded and unpacked, which needs no change of this machine.
+//! The host's architecture uses the installed files. For another architecture, packages are
+//! downloaded and unpacked without modifying the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,12 +16,11 @@ use processes::{find_executable, run};
 use crate::architecture::Architecture;
 use crate::target_directory;
 
-/// What is downloaded for another architecture: what images of the product hold, and the C library
-/// that our programs are linked with.
-const DOWNLOADED: [&str; 2] = ["libc6-dev", "nftables"];
+/// Packages downloaded for a cross build: the C library for linking, and nftables for the images.
+const CROSS_PACKAGES: [&str; 2] = ["libc6-dev", "nftables"];
 
-/// Debian's files for an architecture.
-pub(crate) struct System {
+/// Root of a Debian file tree for one architecture.
+pub(crate) struct Sysroot {
     root: PathBuf,
     pub(crate) architecture: Architecture,
 }
@@ -30,55 +29,61 @@ pub(crate) struct System {
 pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) version: String,
-    /// What Debian's tools keep about it.
+    /// The package's entry in the dpkg status database.
     pub(crate) control: String,
     pub(crate) copyright: Vec<u8>,
 }
 
-impl System {
-    /// The files for `architecture`: those of this machine, or downloaded ones.
-    pub(crate) fn of(architecture: Architecture) -> Result<Self> {
+impl Sysroot {
+    /// Returns `/` for the host's architecture, and downloads a sysroot for any other.
+    pub(crate) fn for_architecture(architecture: Architecture) -> Result<Self> {
         let root = if architecture == Architecture::host()? {
             PathBuf::from("/")
         } else {
-            download(architecture)
-                .with_context(|| format!("Debian's packages for {}", architecture.name()))?
+            download(architecture).with_context(|| {
+                format!(
+                    "cannot download Debian packages for {}",
+                    architecture.name()
+                )
+            })?
         };
         Ok(Self { root, architecture })
     }
 
-    /// Where libraries to link with are.
+    /// Returns the library search directory for the linker.
     pub(crate) fn library_directory(&self) -> PathBuf {
         self.root.join("usr/lib").join(self.architecture.triplet())
     }
 
-    /// The program in `/usr/bin`, and its libraries and loader where it looks for them.
-    pub(crate) fn program_with_libraries(&self, name: &str) -> Result<Tree> {
+    /// Returns image entries for the binary `name` in `/usr/bin`, its shared libraries and the
+    /// dynamic loader.
+    pub(crate) fn binary_with_libraries(&self, name: &str) -> Result<Tree> {
         let program = if self.root == Path::new("/") {
             find_executable(name)
         } else {
-            let places = ["usr/sbin", "usr/bin", "sbin", "bin"];
-            let files = places.map(|place| self.root.join(place).join(name));
+            let candidates = ["usr/sbin", "usr/bin", "sbin", "bin"];
+            let files = candidates.map(|dir| self.root.join(dir).join(name));
             files.into_iter().find(|file| file.is_file())
         };
         let program = program
             .with_context(|| format!("{name} is not installed: run `xtask/setup --tests`"))?;
-        let mut files = self.libraries(&program)?;
+        let mut files = self.shared_libraries(&program)?;
         let program = Entry::File(0o755, read(&program)?);
         files.insert(format!("usr/bin/{name}"), program);
         Ok(files)
     }
 
-    /// What the loader would open for a program, and the loader; nothing for a static program.
-    pub(crate) fn libraries(&self, program: &Path) -> Result<Tree> {
+    /// Returns the dynamic loader and all shared libraries that `program` loads. The result is
+    /// empty for a static binary.
+    pub(crate) fn shared_libraries(&self, program: &Path) -> Result<Tree> {
         let mut found = Tree::new();
-        let mut next = vec![program.to_owned()];
-        while let Some(file) = next.pop() {
-            let said = run(Command::new("readelf")
+        let mut pending = vec![program.to_owned()];
+        while let Some(file) = pending.pop() {
+            let output = run(Command::new("readelf")
                 .env("LC_ALL", "C")
                 .args(["--wide", "--program-headers", "--dynamic"])
                 .arg(&file))?;
-            for library in needed(&said) {
+            for library in parse_needed_libraries(&output) {
                 let path = self
                     .find_library(library)
                     .with_context(|| format!("{} needs {library}", file.display()))?;
@@ -87,16 +92,16 @@ impl System {
                 }
                 let library = self.root.join(&path);
                 found.insert(path, Entry::File(0o755, read(&library)?));
-                next.push(library);
+                pending.push(library);
             }
         }
         Ok(found)
     }
 
-    /// The relative path of a library, given by its path or by its name alone.
+    /// Resolves a library's name or absolute path to a path relative to the sysroot.
     fn find_library(&self, library: &str) -> Result<String> {
         let triplet = self.architecture.triplet();
-        let places = match library.strip_prefix('/') {
+        let candidates = match library.strip_prefix('/') {
             Some(path) => vec![path.to_owned()],
             None => vec![
                 format!("lib/{triplet}/{library}"),
@@ -105,57 +110,59 @@ impl System {
                 format!("usr/lib/{library}"),
             ],
         };
-        let mut places = places.into_iter();
-        places
+        let mut candidates = candidates.into_iter();
+        candidates
             .find(|path| self.root.join(path).is_file())
-            .with_context(|| format!("{library} is not below {}", self.root.display()))
+            .with_context(|| format!("{library} not found under {}", self.root.display()))
     }
 
-    /// The packages that these files are from; files of no package are passed over. Paths are
-    /// relative, and `/usr` may be left out or put before, since packages differ in it.
-    pub(crate) fn packages<'a>(
+    /// Returns the packages that own `files`, skipping files that no package owns.
+    ///
+    /// Paths are relative. Each is looked up with and without a `/usr` prefix, because packages use
+    /// both forms.
+    pub(crate) fn owning_packages<'a>(
         &self,
         files: impl IntoIterator<Item = &'a str>,
     ) -> Result<BTreeSet<Package>> {
-        let mut asked = self.query();
-        asked.arg("--search");
+        let mut search = self.dpkg_query();
+        search.arg("--search");
         for file in files {
             let file = file.trim_start_matches("usr/");
-            asked.args([format!("/{file}"), format!("/usr/{file}")]);
-            // Where programs lie in images does not say whether they are the administrator's.
+            search.args([format!("/{file}"), format!("/usr/{file}")]);
+            // Images put every binary in `bin`, but the package may install it in `sbin`.
             if let Some(program) = file.strip_prefix("bin/") {
-                asked.args([format!("/sbin/{program}"), format!("/usr/sbin/{program}")]);
+                search.args([format!("/sbin/{program}"), format!("/usr/sbin/{program}")]);
             }
         }
-        // It fails when one of them is unknown.
-        let output = asked.output().context("cannot start dpkg-query")?;
-        let names: BTreeSet<String> = owners(&String::from_utf8_lossy(&output.stdout));
+        // Ignore the exit status, because `dpkg-query` fails if any path is unknown.
+        let output = search.output().context("cannot start dpkg-query")?;
+        let names: BTreeSet<String> = parse_owners(&String::from_utf8_lossy(&output.stdout));
         names.iter().map(|name| self.package(name)).collect()
     }
 
-    /// The package whose C library is in our static programs.
-    pub(crate) fn linked(&self) -> Result<BTreeSet<Package>> {
+    /// Returns the package that provides the statically linked C library.
+    pub(crate) fn static_libc_packages(&self) -> Result<BTreeSet<Package>> {
         let library = format!("usr/lib/{}/libc.a", self.architecture.triplet());
-        self.packages([library.as_str()])
+        self.owning_packages([library.as_str()])
     }
 
     fn package(&self, name: &str) -> Result<Package> {
-        let control = run(self.query().args(["--status", name]))?;
-        let field = |wanted: &str| {
-            let value = field(&control, wanted).map(str::to_owned);
-            value.with_context(|| format!("the package {name} has no {wanted}"))
+        let control = run(self.dpkg_query().args(["--status", name]))?;
+        let field = |key: &str| {
+            let value = control_field(&control, key).map(str::to_owned);
+            value.with_context(|| format!("the package {name} has no {key} field"))
         };
-        let short = field("Package")?;
-        let copyright = format!("usr/share/doc/{short}/copyright");
+        let package_name = field("Package")?;
+        let copyright = format!("usr/share/doc/{package_name}/copyright");
         Ok(Package {
             version: field("Version")?,
             copyright: read(&self.root.join(copyright))?,
-            name: short,
+            name: package_name,
             control,
         })
     }
 
-    fn query(&self) -> Command {
+    fn dpkg_query(&self) -> Command {
         let mut command = Command::new("dpkg-query");
         command
             .env("LC_ALL", "C")
@@ -165,14 +172,15 @@ impl System {
     }
 }
 
-/// A field of what Debian's tools keep about a package.
-fn field<'a>(control: &'a str, name: &str) -> Option<&'a str> {
+/// Returns the value of a field in a dpkg control entry.
+fn control_field<'a>(control: &'a str, name: &str) -> Option<&'a str> {
     let mut lines = control.lines();
     lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
-/// Where images hold what packages say about themselves, as scanners look for it.
-pub(crate) fn descriptions(packages: &BTreeSet<Package>) -> Result<Tree> {
+/// Returns the dpkg status, copyright and `os-release` files, at the paths where image scanners
+/// expect them.
+pub(crate) fn metadata_files(packages: &BTreeSet<Package>) -> Result<Tree> {
     let mut files = Tree::new();
     for package in packages {
         let name = &package.name;
@@ -186,20 +194,21 @@ pub(crate) fn descriptions(packages: &BTreeSet<Package>) -> Result<Tree> {
     Ok(files)
 }
 
-/// Where Debian's certificate authorities are.
-const SHIPPED: &str = "/usr/share/ca-certificates/mozilla";
+/// Directory of the CA certificates that Debian ships.
+const CA_CERTIFICATES_DIR: &str = "/usr/share/ca-certificates/mozilla";
 
-/// The package of [`authorities`].
-pub(super) fn package_of_authorities() -> Result<BTreeSet<Package>> {
-    System::of(Architecture::host()?)?.packages([SHIPPED.trim_start_matches('/')])
+/// Returns the package that provides the certificates in [`ca_bundle`].
+pub(super) fn ca_bundle_packages() -> Result<BTreeSet<Package>> {
+    Sysroot::for_architecture(Architecture::host()?)?
+        .owning_packages([CA_CERTIFICATES_DIR.trim_start_matches('/')])
 }
 
-/// The certificate authorities that Debian ships, in PEM. Those that somebody added on this machine
-/// are not for others.
-pub(super) fn authorities() -> Result<Vec<u8>> {
-    let missing = || format!("{SHIPPED} cannot be read: run `xtask/setup`");
+/// Returns Debian's CA certificates as a PEM bundle. Locally added CAs are excluded so that they
+/// are not distributed.
+pub(super) fn ca_bundle() -> Result<Vec<u8>> {
+    let missing = || format!("cannot read {CA_CERTIFICATES_DIR}: run `xtask/setup`");
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(SHIPPED).with_context(missing)? {
+    for entry in std::fs::read_dir(CA_CERTIFICATES_DIR).with_context(missing)? {
         files.push(entry.with_context(missing)?.path());
     }
     files.sort_unstable();
@@ -210,23 +219,28 @@ pub(super) fn authorities() -> Result<Vec<u8>> {
     Ok(all)
 }
 
-/// Libraries and the loader in what `readelf` says about a file.
-fn needed(said: &str) -> Vec<&str> {
-    let named = |line: &'_ str| -> Option<usize> {
-        let marks = ["Shared library: [", "program interpreter: "];
-        let mut ends = marks.iter().map(|mark| Some(line.find(mark)? + mark.len()));
+/// Parses the shared libraries and the dynamic loader from `readelf` output.
+fn parse_needed_libraries(output: &str) -> Vec<&str> {
+    let name_offset = |line: &'_ str| -> Option<usize> {
+        let prefixes = ["Shared library: [", "program interpreter: "];
+        let mut ends = prefixes
+            .iter()
+            .map(|prefix| Some(line.find(prefix)? + prefix.len()));
         ends.find_map(|end| end)
     };
-    said.lines()
-        .filter_map(|line| line.get(named(line)?..)?.split(']').next())
-        // The C library names the loader too; programs say where it has to be.
+    output
+        .lines()
+        .filter_map(|line| line.get(name_offset(line)?..)?.split(']').next())
+        // Skip libc's dependency on the loader, because the binary's interpreter entry already
+        // gives the loader's full path.
         .filter(|name| !name.starts_with("ld-linux"))
         .collect()
 }
 
-/// Names of packages in what `dpkg-query --search` says.
-fn owners(said: &str) -> BTreeSet<String> {
-    said.lines()
+/// Parses package names from `dpkg-query --search` output.
+fn parse_owners(output: &str) -> BTreeSet<String> {
+    output
+        .lines()
         .filter(|line| !line.starts_with("diversion "))
         .filter_map(|line| line.split_once(": /"))
         .flat_map(|(names, _)| names.split(", "))
@@ -234,12 +248,12 @@ fn owners(said: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Downloads and unpacks packages with all that they depend on; answers the directory.
+/// Downloads and unpacks `CROSS_PACKAGES` and their dependencies. Returns the sysroot directory.
 fn download(architecture: Architecture) -> Result<PathBuf> {
     let name = architecture.name();
     let home = std::path::absolute(target_directory().join("debian").join(name))?;
     let (root, cache) = (home.join("root"), home.join("cache"));
-    // All are downloaded each time: there may be corrected ones.
+    // Always download again to pick up package fixes.
     for directory in [&root, &cache] {
         if directory.exists() {
             std::fs::remove_dir_all(directory)?;
@@ -266,7 +280,7 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
         Ok(run(command.args(arguments))?)
     };
     apt(&["update"])?;
-    apt(&[&["--download-only", "install"], &DOWNLOADED[..]].concat())?;
+    apt(&[&["--download-only", "install"], &CROSS_PACKAGES[..]].concat())?;
     let mut installed = BTreeMap::new();
     for entry in std::fs::read_dir(&archives)? {
         let file = entry?.path();
@@ -280,16 +294,18 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
     Ok(root)
 }
 
-/// Unpacks a package and notes its files, as `dpkg` would; answers its name and what is to be noted
-/// about it.
+/// Unpacks a package and records its file list as `dpkg` would. Returns the package name and its
+/// dpkg status entry.
 fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
-    let notes = root.join("var/lib/dpkg/info");
-    std::fs::create_dir_all(&notes)?;
-    std::fs::write(notes.join("format"), "1\n")?;
+    let info_dir = root.join("var/lib/dpkg/info");
+    std::fs::create_dir_all(&info_dir)?;
+    std::fs::write(info_dir.join("format"), "1\n")?;
     run(Command::new("dpkg-deb").arg("--extract").args([file, root]))?;
     let control = run(Command::new("dpkg-deb").arg("--field").arg(file))?;
-    let field = |name| field(&control, name);
-    let package = field("Package").context("a package has a name")?.to_owned();
+    let field = |name| control_field(&control, name);
+    let package = field("Package")
+        .context("the control file has no Package field")?
+        .to_owned();
     let listed = match (field("Multi-Arch"), field("Architecture")) {
         (Some("same"), Some(architecture)) => format!("{package}:{architecture}"),
         _ => package.clone(),
@@ -303,7 +319,7 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
         .map(|path| if path.is_empty() { "/." } else { path })
         .collect();
     std::fs::write(
-        notes.join(format!("{listed}.list")),
+        info_dir.join(format!("{listed}.list")),
         files.join("\n") + "\n",
     )?;
     let control = control.replacen('\n', "\nStatus: install ok installed\n", 1);
@@ -316,8 +332,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
-    fn images_have_the_authorities_that_debian_ships_and_none_of_this_machine() {
-        let all = String::from_utf8(authorities().expect("ca-certificates is installed"));
+    fn ca_bundle_excludes_locally_added_cas() {
+        let all = String::from_utf8(ca_bundle().expect("ca-certificates is installed"));
         let all = all.expect("PEM");
         assert!(all.matches("-----BEGIN CERTIFICATE-----").count() > 50);
         assert!(all.ends_with("-----END CERTIFICATE-----\n"));
@@ -330,20 +346,21 @@ mod tests {
 
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
-    fn a_program_comes_with_the_libraries_that_its_loader_opens_and_with_their_packages() {
-        let system = System::of(Architecture::host().expect("known")).expect("this machine");
+    fn finds_shared_libraries_and_their_packages() {
+        let system =
+            Sysroot::for_architecture(Architecture::host().expect("known")).expect("this machine");
         let program = find_executable("sh").expect("a shell");
-        let files = system.libraries(&program).expect("libraries");
-        let said = run(Command::new("ldd").arg(&program)).expect("ldd");
-        let opened = said.lines().filter(|line| line.contains(" => /"));
-        // Its libraries and the loader.
+        let files = system.shared_libraries(&program).expect("libraries");
+        let output = run(Command::new("ldd").arg(&program)).expect("ldd");
+        let opened = output.lines().filter(|line| line.contains(" => /"));
+        // The extra file is the dynamic loader.
         assert_eq!(
             files.len(),
             opened.count() + 1,
-            "{said}\n{:?}",
+            "{output}\n{:?}",
             files.keys()
         );
-        let packages = system.packages(files.keys().map(String::as_str));
+        let packages = system.owning_packages(files.keys().map(String::as_str));
         let packages = packages.expect("packages");
         let library = packages.iter().find(|package| package.name == "libc6");
         let library = library.expect("the C library's package");
@@ -352,11 +369,11 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_read_and_diversions_are_not() {
-        let said = "diversion by dash from: /bin/sh\nlibc6:amd64: /lib/x86_64-linux-gnu/libc.so.6\n\
+    fn parse_owners_skips_diversions() {
+        let output = "diversion by dash from: /bin/sh\nlibc6:amd64: /lib/x86_64-linux-gnu/libc.so.6\n\
                     a, b:amd64: /usr/share/doc\n";
         assert_eq!(
-            Vec::from_iter(owners(said)),
+            Vec::from_iter(parse_owners(output)),
             ["a", "b:amd64", "libc6:amd64"]
         );
     }

@@ -1,4 +1,5 @@
-//! `cargo xtask demo`: the main job on real processes, in network namespaces of this machine.
+//! `cargo xtask demo`: runs a group with real key server and member processes in local network
+//! namespaces.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -10,23 +11,23 @@ use crate::{programs, root, workspace};
 /// Options of `cargo xtask demo`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// The resources to run
+    /// YAML file with the custom resources to run
     #[arg(long, default_value = "examples/quickstart.yaml")]
     file: String,
-    /// Run the key server, member and plugin in this directory, such as those of a release
+    /// Use the key server, member and plugin binaries in this directory, for example from a release
     #[arg(long)]
     programs: Option<std::path::PathBuf>,
 }
 
-/// Builds what the demo runs and becomes `getvpn-demo`, so that Ctrl-C reaches it alone and it can
-/// clean up.
+/// Builds the binaries and execs `getvpn-demo`, so that it receives Ctrl-C directly and can clean
+/// up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     programs::require(&["ip", "nft", "ping"], "xtask/setup")?;
     let directory = match &arguments.programs {
         Some(directory) => std::path::absolute(directory)?,
-        None => workspace::development_directory(),
+        None => workspace::dev_bin_dir(),
     };
-    // A release does not contain the program that runs the steps.
+    // Releases do not include `getvpn-demo`, so build it if it is missing.
     let mut demo = directory.join("getvpn-demo");
     if arguments.programs.is_none() || !demo.is_file() {
         demo = workspace::build_for_demo()?.join("getvpn-demo");

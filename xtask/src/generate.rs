@@ -1,5 +1,4 @@
-//! `cargo xtask generate`: files that are written from other files or from code, and kept in the
-//! tree.
+//! `cargo xtask generate`: updates the generated files that are checked into the repository.
 
 mod chart;
 pub(crate) mod kustomize;
@@ -14,8 +13,8 @@ use anyhow::{Result, bail};
 use crate::{programs, root, target_directory};
 use snapshot::Snapshot;
 
-/// Everything that is generated: files and whole directories.
-const GENERATED: &[&str] = &[
+/// Files and directories that the generators write to.
+const GENERATED_PATHS: &[&str] = &[
     "charts/getvpn-crds/templates/crds",
     "charts/getvpn/README.md",
     "charts/getvpn/templates/crds",
@@ -29,25 +28,25 @@ const GENERATED: &[&str] = &[
 /// Options of `cargo xtask generate`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Change nothing; fail when a file is not current
+    /// Fail if a generated file is out of date, instead of rewriting it
     #[arg(long)]
     check: bool,
 }
 
-/// Writes the files, or only checks them.
+/// Writes the generated files, or verifies them with `--check`.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if arguments.check { check() } else { write() }
 }
 
-/// Fails when a generated file is not current, and names it. Leaves all files as they were.
+/// Fails with a list of the generated files that are out of date. Leaves all files unchanged.
 pub(crate) fn check() -> Result<()> {
-    let before = Snapshot::take(root(), GENERATED)?;
-    let written = write().and_then(|()| Snapshot::take(root(), GENERATED));
-    before.restore(root(), GENERATED)?;
+    let before = Snapshot::take(root(), GENERATED_PATHS)?;
+    let written = write().and_then(|()| Snapshot::take(root(), GENERATED_PATHS));
+    before.restore(root(), GENERATED_PATHS)?;
     let stale = before.differences(&written?);
     if !stale.is_empty() {
         bail!(
-            "not current; run `cargo xtask generate`:\n  {}",
+            "generated files are out of date; run `cargo xtask generate`:\n  {}",
             stale.join("\n  ")
         );
     }
@@ -59,7 +58,7 @@ fn write() -> Result<()> {
     for generator in ["generate", "generate-operator", "reference"] {
         let mut example = Command::new(target_directory().join("debug/examples").join(generator));
         let failure = format!("the generator `{generator}` failed");
-        programs::run_shown(example.current_dir(root()), &failure)?;
+        programs::run_in_foreground(example.current_dir(root()), &failure)?;
     }
     chart::write(root())?;
     kustomize::write(root())

@@ -1,11 +1,10 @@
-//! `cargo xtask images`: container images of our programs, built without a registry or a daemon.
+//! `cargo xtask images`: builds the getvpn container images without a registry or a daemon.
 //!
-//! The programs are static, so an image holds a program, its licence and little else; the group
-//! member brings `nft` with exactly the libraries it needs. No image of the product holds a shell.
+//! The binaries are static, so an image contains little more than one binary and its licence. The
+//! member image adds `nft` and its shared libraries. No product image contains a shell.
 //!
-//! With `--profile dev` the programs are those that tests on this machine use already, with the
-//! libraries they need: a second build of everything would take minutes. That profile is for tests,
-//! not for use.
+//! `--profile dev` reuses the local test binaries and includes their shared libraries, which saves
+//! a rebuild of several minutes. Such images are for testing only.
 
 mod recipe;
 
@@ -20,26 +19,27 @@ use e2e_cluster::load::load;
 use e2e_cluster::paths::ClusterPaths;
 
 use crate::architecture::Architecture;
-use crate::bill::CrateGraph;
-use crate::debian::{Package, System};
+use crate::debian::{Package, Sysroot};
+use crate::sbom::CrateGraph;
 use crate::{programs, revision, target_directory, workspace};
-pub(crate) use recipe::Build;
-use recipe::{RECIPES, Recipe};
+pub(crate) use recipe::BuildInputs;
+use recipe::{ImageRecipe, RECIPES};
 
 /// Options of `cargo xtask images`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only these images; without it those of the product, which leaves out `e2e-tools`
-    #[arg(long = "only", value_name = "NAME", value_parser = names())]
+    /// Build only these images; by default all product images, which excludes `e2e-tools`
+    #[arg(long = "only", value_name = "NAME", value_parser = image_name_parser())]
     only: Vec<String>,
-    /// Build profile of our programs
+    /// Cargo profile for the getvpn binaries
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Folder with programs of another version, to pack those instead of building any
+    /// Package the prebuilt binaries in this directory, for example from another version, instead
+    /// of building
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
-    /// Tag of the images; by default the version of the sources, which names the commit unless it
-    /// has a release tag
+    /// Image tag; defaults to the source version, which includes the commit unless that has a
+    /// release tag
     #[arg(long)]
     tag: Option<String>,
     /// Load the images into the running cluster too
@@ -47,82 +47,85 @@ pub(crate) struct Arguments {
     load: bool,
 }
 
-/// Tag of the images for test clusters, which install the chart in the repository as it is.
+/// Image tag for test clusters. Matches the default tag of the chart in the repository.
 const TEST_TAG: &str = env!("CARGO_PKG_VERSION");
 
 /// Builds and packs all images for a test cluster.
 pub(crate) fn pack_all(profile: &str) -> Result<()> {
     let recipes = Vec::from_iter(&RECIPES);
-    pack(&recipes, &build(&recipes, profile)?, TEST_TAG)
+    pack(&recipes, &build_binaries(&recipes, profile)?, TEST_TAG)
 }
 
 /// Builds and packs the images that only tests use.
 pub(crate) fn pack_tools() -> Result<()> {
-    let recipes = Vec::from_iter(RECIPES.iter().filter(|recipe| !recipe.is_of_the_product()));
-    pack(&recipes, &build(&recipes, "dev")?, TEST_TAG)
+    let recipes = Vec::from_iter(RECIPES.iter().filter(|recipe| !recipe.is_product_image()));
+    pack(&recipes, &build_binaries(&recipes, "dev")?, TEST_TAG)
 }
 
-/// Packs the images of the product with the programs in `directory`.
-pub(crate) fn pack_programs(directory: &Path, tag: &str) -> Result<()> {
-    pack(&chosen(&[]), directory, tag)
+/// Packs the product images from the binaries in `directory`.
+pub(crate) fn pack_prebuilt(directory: &Path, tag: &str) -> Result<()> {
+    pack(&select_recipes(&[]), directory, tag)
 }
 
-/// Loads the images that were packed last into the nodes of a cluster.
-pub(crate) fn load_all(place: &ClusterPaths) -> Result<()> {
+/// Loads the most recently packed images into the cluster's nodes.
+pub(crate) fn load_all(paths: &ClusterPaths) -> Result<()> {
     RECIPES
         .iter()
-        .try_for_each(|recipe| load(place, &archive(recipe.name)))
+        .try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
 }
 
-fn names() -> clap::builder::PossibleValuesParser {
+fn image_name_parser() -> clap::builder::PossibleValuesParser {
     clap::builder::PossibleValuesParser::new(RECIPES.map(|recipe| recipe.name))
 }
 
-/// The images with these names; without any, those of the product.
-fn chosen(only: &[String]) -> Vec<&'static Recipe> {
-    let wanted = |recipe: &&Recipe| {
+/// Returns the recipes named in `only`, or all product recipes if `only` is empty.
+fn select_recipes(only: &[String]) -> Vec<&'static ImageRecipe> {
+    let is_selected = |recipe: &&ImageRecipe| {
         if only.is_empty() {
-            recipe.is_of_the_product()
+            recipe.is_product_image()
         } else {
             only.iter().any(|name| name == recipe.name)
         }
     };
-    RECIPES.iter().filter(wanted).collect()
+    RECIPES.iter().filter(is_selected).collect()
 }
 
-/// Builds the programs and packs the images.
+/// Builds the binaries and packs the images.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let wanted = chosen(&arguments.only);
+    let selected = select_recipes(&arguments.only);
     let directory = match &arguments.programs {
-        Some(folder) => folder.clone(),
-        None => build(&wanted, &arguments.profile)?,
+        Some(dir) => dir.clone(),
+        None => build_binaries(&selected, &arguments.profile)?,
     };
     pack(
-        &wanted,
+        &selected,
         &directory,
         arguments.tag.as_deref().unwrap_or(revision::version()),
     )?;
-    for recipe in wanted.iter().filter(|_| arguments.load) {
-        load(&ClusterPaths::from_environment()?, &archive(recipe.name))?;
+    for recipe in selected.iter().filter(|_| arguments.load) {
+        load(
+            &ClusterPaths::from_environment()?,
+            &archive_path(recipe.name),
+        )?;
     }
     Ok(())
 }
 
-/// Builds the programs of these images, and returns their directory.
-fn build(recipes: &[&Recipe], profile: &str) -> Result<PathBuf> {
-    let programs: Vec<&str> = recipes.iter().map(|recipe| recipe.program).collect();
+/// Builds the binaries for `recipes` and returns their directory.
+fn build_binaries(recipes: &[&ImageRecipe], profile: &str) -> Result<PathBuf> {
+    let programs: Vec<&str> = recipes.iter().map(|recipe| recipe.binary).collect();
     if profile == "dev" {
-        development_programs(&programs, &mut workspace::builder())
+        build_dev_binaries(&programs, &mut workspace::build_command())
     } else {
-        static_programs(&programs, profile)
+        build_static_binaries(&programs, profile)
     }
 }
 
-fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
+fn pack(recipes: &[&ImageRecipe], directory: &Path, tag: &str) -> Result<()> {
     let architecture = Architecture::host()?;
-    let build = Build {
-        programs: directory,
-        system: &System::of(architecture)?,
+    let build = BuildInputs {
+        bin_dir: directory,
+        sysroot: &Sysroot::for_architecture(architecture)?,
         notices: &CrateGraph::for_shipped_binaries(&[architecture])?.notices()?,
         tag,
         source: None,
@@ -130,7 +133,7 @@ fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
     };
     for recipe in recipes {
         let (image, _) = recipe.image(&build)?;
-        let file = archive(recipe.name);
+        let file = archive_path(recipe.name);
         let digest = image.write(&file)?;
         let size = std::fs::metadata(&file)?.len() / 1024;
         println!(
@@ -142,11 +145,10 @@ fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
     Ok(())
 }
 
-/// Packs the images of the product into one archive; answers the packages that parts of them are
-/// from.
-pub(crate) fn pack_product(build: &Build<'_>, file: &Path) -> Result<BTreeSet<Package>> {
+/// Packs the product images into one archive. Returns the Debian packages whose files they include.
+pub(crate) fn pack_product(build: &BuildInputs<'_>, file: &Path) -> Result<BTreeSet<Package>> {
     let (mut images, mut packages) = (Vec::new(), BTreeSet::new());
-    for recipe in chosen(&[]) {
+    for recipe in select_recipes(&[]) {
         let (image, from) = recipe.image(build)?;
         images.push(image);
         packages.extend(from);
@@ -155,27 +157,32 @@ pub(crate) fn pack_product(build: &Build<'_>, file: &Path) -> Result<BTreeSet<Pa
     Ok(packages)
 }
 
-/// Where an image is put.
-fn archive(name: &str) -> PathBuf {
+/// Returns the archive path for the image called `name`.
+fn archive_path(name: &str) -> PathBuf {
     target_directory()
         .join("images")
         .join(format!("{name}.tar"))
 }
 
-/// The programs for use, which must need nothing of an image; answers their directory.
-fn static_programs(names: &[&str], profile: &str) -> Result<PathBuf> {
-    let directory = workspace::build_for_use(profile)?;
-    must_be_static(&directory, names, &System::of(Architecture::host()?)?)?;
+/// Builds the production binaries, checks that they are statically linked and returns their
+/// directory.
+fn build_static_binaries(names: &[&str], profile: &str) -> Result<PathBuf> {
+    let directory = workspace::build_production(profile)?;
+    ensure_static(
+        &directory,
+        names,
+        &Sysroot::for_architecture(Architecture::host()?)?,
+    )?;
     Ok(directory)
 }
 
-pub(crate) fn must_be_static(directory: &Path, names: &[&str], system: &System) -> Result<()> {
+pub(crate) fn ensure_static(directory: &Path, names: &[&str], system: &Sysroot) -> Result<()> {
     for name in names {
         let file = directory.join(name);
-        let libraries = Vec::from_iter(system.libraries(&file)?.into_keys());
+        let libraries = Vec::from_iter(system.shared_libraries(&file)?.into_keys());
         if !libraries.is_empty() {
             bail!(
-                "{} is not static: it needs {}",
+                "{} is not statically linked: it needs {}",
                 file.display(),
                 libraries.join(", ")
             );
@@ -184,15 +191,16 @@ pub(crate) fn must_be_static(directory: &Path, names: &[&str], system: &System) 
     Ok(())
 }
 
-/// Runs a development build, and returns a directory with stripped copies of these programs.
-pub(crate) fn development_programs(names: &[&str], build: &mut Command) -> Result<PathBuf> {
-    programs::run_shown(build, "the workspace does not build")?;
+/// Runs a development build and returns a directory with stripped copies of the binaries in
+/// `names`.
+pub(crate) fn build_dev_binaries(names: &[&str], build: &mut Command) -> Result<PathBuf> {
+    programs::run_in_foreground(build, "failed to build the workspace")?;
     let stripped = target_directory().join("images").join("programs");
-    strip(names, &workspace::development_directory(), &stripped)?;
+    strip(names, &workspace::dev_bin_dir(), &stripped)?;
     Ok(stripped)
 }
 
-/// Copies programs without their symbols, which would make them several times as large.
+/// Copies binaries and strips their symbols, which account for most of their size.
 pub(crate) fn strip(names: &[&str], from: &Path, to: &Path) -> Result<()> {
     files::create_dir_all(to)?;
     for name in names {
@@ -211,9 +219,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_image_for_tests_is_packed_only_when_it_is_named() {
+    fn e2e_tools_image_is_selected_only_by_name() {
         let names = |only: &[String]| -> Vec<&str> {
-            let chosen = chosen(only).into_iter();
+            let chosen = select_recipes(only).into_iter();
             chosen.map(|recipe| recipe.name).collect()
         };
         assert_eq!(names(&[]), ["keyserver", "operator", "gm-sidecar"]);
@@ -222,12 +230,13 @@ mod tests {
 
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
-    fn an_image_says_which_packages_are_in_it_and_holds_all_licences() {
+    fn image_contains_package_metadata_and_licences() {
         let programs = tempfile::tempdir().expect("a directory");
         std::fs::copy("/bin/true", programs.path().join("gm-sidecar")).expect("a program");
-        let build = Build {
-            programs: programs.path(),
-            system: &System::of(Architecture::host().expect("known")).expect("this machine"),
+        let build = BuildInputs {
+            bin_dir: programs.path(),
+            sysroot: &Sysroot::for_architecture(Architecture::host().expect("known"))
+                .expect("this machine"),
             notices: "notices",
             tag: "1",
             source: Some("https://example.com/getvpn"),

@@ -1,11 +1,10 @@
-//! `cargo xtask instructions`: what a packet, a message and a registration cost, against what they
-//! cost before.
+//! `cargo xtask instructions`: detects regressions in the instruction count per packet, message and
+//! registration.
 //!
-//! callgrind counts instructions, so the figures are the same on a busy machine. Each case runs
-//! with two numbers of repetitions; the difference holds nothing of its preparation. The figures to
-//! hold are in `docs/benchmarks/instructions.tsv`; a case may cost [`SLACK`] more than there. They
-//! are those of the programs that the tests use: a second build of everything would take minutes to
-//! say the same, that something got dearer.
+//! The counts come from callgrind, so they do not depend on system load. Each case runs with two
+//! iteration counts, and taking the difference cancels out the setup cost. A case may exceed its
+//! baseline in `docs/benchmarks/instructions.tsv` by [`TOLERANCE`]. The baseline uses the test
+//! build, because a separate release build would take minutes and show the same regressions.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,115 +16,125 @@ use crate::{programs, root, target_directory, workspace};
 /// Options of `cargo xtask instructions`.
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
-    /// Write the figures of this run as those to hold from now on
+    /// Save this run's counts as the new baseline
     #[arg(long)]
     update: bool,
-    /// Count in optimised programs and compare with nothing: these are the figures that users get
+    /// Measure the optimised build that users run, without comparing against the baseline
     #[arg(long, conflicts_with = "update")]
     release: bool,
-    /// Show instead how many nanoseconds a packet takes on this machine, and how many of them each
+    /// Instead of counting instructions, show nanoseconds per packet on this host, broken down by
     /// feature
     #[arg(long, conflicts_with = "update")]
     time: bool,
 }
 
-const PAGE: &str = "docs/benchmarks/instructions.tsv";
-const HEAD: &str = "# Instructions (callgrind). Written by `cargo xtask instructions --update`.\n\
+const BASELINE_PATH: &str = "docs/benchmarks/instructions.tsv";
+const BASELINE_HEADER: &str = "# Instructions (callgrind). Written by `cargo xtask instructions --update`.\n\
                     # case\tinstructions\tof one\n";
-/// Share by which a case may cost more than its figure.
-const SLACK: f64 = 0.03;
-/// Repetitions of the two runs of a cheap case, and of one that takes millions of instructions.
-const CHEAP: (u64, u64) = (200, 1200);
-const DEAR: (u64, u64) = (2, 12);
+/// Fraction by which an instruction count may exceed its baseline.
+const TOLERANCE: f64 = 0.03;
+/// Iteration counts for the two runs of a cheap case. Cases that take millions of instructions use
+/// `EXPENSIVE_ITERATIONS`.
+const CHEAP_ITERATIONS: (u64, u64) = (200, 1200);
+const EXPENSIVE_ITERATIONS: (u64, u64) = (2, 12);
 
-struct Figure {
+struct Measurement {
     name: String,
     unit: String,
     instructions: f64,
 }
 
-/// Counts all cases; fails when one costs more than it may. With `--time` only shows how long
-/// packets take.
+/// Measures all cases and fails if any exceeds its baseline by more than the tolerance. With
+/// `--time`, only prints per-packet timings.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let program = build(arguments.release || arguments.time)?;
     if arguments.time {
         let failure = format!("{} time failed", program.display());
-        return programs::run_shown(Command::new(&program).arg("time"), &failure);
+        return programs::run_in_foreground(Command::new(&program).arg("time"), &failure);
     }
-    let figures = count(&program)?;
+    let measurements = measure_all(&program)?;
     if arguments.release {
-        for figure in &figures {
-            println!("{:<40} {:>12.1}", figure.name, figure.instructions);
+        for measurement in &measurements {
+            println!(
+                "{:<40} {:>12.1}",
+                measurement.name, measurement.instructions
+            );
         }
         return Ok(());
     }
-    let page = root().join(PAGE);
+    let path = root().join(BASELINE_PATH);
     if arguments.update {
-        write(&page, &figures)?;
-        println!("{PAGE} written");
+        write_baseline(&path, &measurements)?;
+        println!("{BASELINE_PATH} written");
         return Ok(());
     }
-    let held = read(&page)?;
-    let mut dearer = Vec::new();
-    for figure in &figures {
-        let (name, instructions) = (&figure.name, figure.instructions);
-        let known = held
+    let baseline = read_baseline(&path)?;
+    let mut regressions = Vec::new();
+    for measurement in &measurements {
+        let (name, instructions) = (&measurement.name, measurement.instructions);
+        let expected = baseline
             .iter()
-            .find(|figure| figure.name == *name)
-            .ok_or_else(|| anyhow!("{PAGE} has no figure for {name}: run with --update"))?;
-        let change = instructions / known.instructions - 1.0;
+            .find(|measurement| measurement.name == *name)
+            .ok_or_else(|| {
+                anyhow!("{BASELINE_PATH} has no baseline for {name}: run with --update")
+            })?;
+        let change = instructions / expected.instructions - 1.0;
         println!(
             "{name:<40} {instructions:>12.1}  {:>+6.2} %",
             change * 100.0
         );
-        if change > SLACK {
-            dearer.push(format!(
+        if change > TOLERANCE {
+            regressions.push(format!(
                 "{name}: {instructions:.1} instructions, {:.1} before",
-                known.instructions
+                expected.instructions
             ));
         }
     }
     ensure!(
-        dearer.is_empty(),
-        "dearer than {PAGE} allows; make it cheaper, or run with --update and say in the commit why it is worth it:\n  {}",
-        dearer.join("\n  ")
+        regressions.is_empty(),
+        "instruction counts exceed the baseline in {BASELINE_PATH}; fix the regression, or run with --update and justify it in the commit message:\n  {}",
+        regressions.join("\n  ")
     );
     Ok(())
 }
 
-/// The program that does the cases: as tests have built it, or optimised, as `cargo xtask bench`
-/// builds what it measures.
+/// Builds the `instructions` benchmark binary and returns its path. Uses the release profile if
+/// `optimised`, and the test build otherwise.
 fn build(optimised: bool) -> Result<PathBuf> {
     if !optimised {
         workspace::build()?;
-        return Ok(workspace::development_directory().join("instructions"));
+        return Ok(workspace::dev_bin_dir().join("instructions"));
     }
     let arguments = ["build", "--release", "--locked", "-p", "instructions"];
-    programs::run_shown(workspace::cargo().args(arguments), "the cases do not build")?;
+    programs::run_in_foreground(
+        workspace::cargo().args(arguments),
+        "failed to build the `instructions` benchmark",
+    )?;
     Ok(target_directory().join("release/instructions"))
 }
 
-fn count(program: &Path) -> Result<Vec<Figure>> {
+fn measure_all(program: &Path) -> Result<Vec<Measurement>> {
     let list = Command::new(program).arg("list").output()?;
     ensure!(list.status.success(), "{} list failed", program.display());
     String::from_utf8(list.stdout)?
         .lines()
         .map(|line| {
-            let mut words = line.split('\t');
-            let (Some(name), Some(unit), Some(units)) = (words.next(), words.next(), words.next())
+            let mut fields = line.split('\t');
+            let (Some(name), Some(unit), Some(units)) =
+                (fields.next(), fields.next(), fields.next())
             else {
                 bail!("unexpected line of `instructions list`: {line:?}");
             };
             let units: u64 = units.parse()?;
             let (few, many) = if unit.starts_with("registration") || unit.starts_with("rekey") {
-                DEAR
+                EXPENSIVE_ITERATIONS
             } else {
-                CHEAP
+                CHEAP_ITERATIONS
             };
             let difference = callgrind(program, name, many)?
                 .checked_sub(callgrind(program, name, few)?)
-                .with_context(|| format!("{name}: more repetitions took fewer instructions"))?;
-            Ok(Figure {
+                .with_context(|| format!("{name}: more iterations took fewer instructions"))?;
+            Ok(Measurement {
                 name: name.to_owned(),
                 unit: unit.to_owned(),
                 instructions: difference as f64 / ((many - few) * units) as f64,
@@ -134,14 +143,14 @@ fn count(program: &Path) -> Result<Vec<Figure>> {
         .collect()
 }
 
-/// Instructions of a whole run.
-fn callgrind(program: &Path, case: &str, times: u64) -> Result<u64> {
-    let out: PathBuf = target_directory().join(format!("callgrind.{case}.{times}"));
+/// Runs `case` under callgrind and returns the total instruction count.
+fn callgrind(program: &Path, case: &str, iterations: u64) -> Result<u64> {
+    let out: PathBuf = target_directory().join(format!("callgrind.{case}.{iterations}"));
     let run = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet"])
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(program)
-        .args([case, &times.to_string()])
+        .args([case, &iterations.to_string()])
         .output()
         .context("cannot start valgrind (xtask/setup --tests installs it)")?;
     ensure!(
@@ -151,54 +160,59 @@ fn callgrind(program: &Path, case: &str, times: u64) -> Result<u64> {
     );
     let text = std::fs::read_to_string(&out)?;
     std::fs::remove_file(&out)?;
-    total(&text).with_context(|| format!("no total in what callgrind wrote about {case}"))
+    parse_total(&text)
+        .with_context(|| format!("callgrind output for {case} has no instruction total"))
 }
 
-/// The total of a callgrind file: its line `totals:`, or `summary:` where there is none.
-fn total(text: &str) -> Option<u64> {
+/// Parses the instruction total from a callgrind file's `totals:` line, falling back to `summary:`.
+fn parse_total(text: &str) -> Option<u64> {
     ["totals: ", "summary: "].iter().find_map(|key| {
         text.lines()
             .find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
     })
 }
 
-fn read(page: &Path) -> Result<Vec<Figure>> {
-    let text = std::fs::read_to_string(page)
-        .with_context(|| format!("cannot read {PAGE}: run with --update"))?;
+fn read_baseline(path: &Path) -> Result<Vec<Measurement>> {
+    let text = std::fs::read_to_string(path)
+        .with_context(|| format!("cannot read {BASELINE_PATH}: run with --update"))?;
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .map(|line| {
-            let mut words = line.split('\t');
-            let figure = (|| {
-                Some(Figure {
-                    name: words.next()?.to_owned(),
-                    instructions: words.next()?.parse().ok()?,
-                    unit: words.next()?.to_owned(),
+            let mut fields = line.split('\t');
+            let measurement = (|| {
+                Some(Measurement {
+                    name: fields.next()?.to_owned(),
+                    instructions: fields.next()?.parse().ok()?,
+                    unit: fields.next()?.to_owned(),
                 })
             })();
-            figure.with_context(|| format!("{PAGE}: unexpected line {line:?}"))
+            measurement.with_context(|| format!("{BASELINE_PATH}: unexpected line {line:?}"))
         })
         .collect()
 }
 
-fn write(page: &Path, figures: &[Figure]) -> Result<()> {
-    let row = |it: &Figure| format!("{}\t{:.1}\t{}\n", it.name, it.instructions, it.unit);
-    let rows: String = figures.iter().map(row).collect();
-    std::fs::write(page, format!("{HEAD}{rows}")).with_context(|| format!("cannot write {PAGE}"))
+fn write_baseline(path: &Path, measurements: &[Measurement]) -> Result<()> {
+    let row = |it: &Measurement| format!("{}\t{:.1}\t{}\n", it.name, it.instructions, it.unit);
+    let rows: String = measurements.iter().map(row).collect();
+    std::fs::write(path, format!("{BASELINE_HEADER}{rows}"))
+        .with_context(|| format!("cannot write {BASELINE_PATH}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The figures on the page are counted again by every `cargo xtask test`.
+    /// Reading the baseline is sufficient, because every `cargo xtask test` checks it against fresh
+    /// counts.
     // GET VPN row 85
     #[test]
-    fn a_multicast_rekey_costs_the_key_server_as_much_for_one_member_as_for_five_thousand() {
-        let figures = read(&crate::root().join(PAGE)).expect("figures");
+    fn multicast_rekey_cost_is_independent_of_member_count() {
+        let measurements = read_baseline(&crate::root().join(BASELINE_PATH)).expect("baseline");
         let cost = |name: &str| {
-            let figure = figures.iter().find(|figure| figure.name == name);
-            figure.expect("a case of that name").instructions
+            let measurement = measurements
+                .iter()
+                .find(|measurement| measurement.name == name);
+            measurement.expect("a case of that name").instructions
         };
         let one = cost("multicast-rekey-to-1-member");
         let many = cost("multicast-rekey-to-5000-members");
@@ -207,12 +221,12 @@ mod tests {
     }
 
     #[test]
-    fn the_total_is_read_from_what_callgrind_writes() {
+    fn parses_callgrind_total() {
         assert_eq!(
-            total("version: 1\nevents: Ir\nsummary: 7\n\nfn=(1)\ntotals: 1234\n"),
+            parse_total("version: 1\nevents: Ir\nsummary: 7\n\nfn=(1)\ntotals: 1234\n"),
             Some(1234)
         );
-        assert_eq!(total("summary: 7\n"), Some(7));
-        assert_eq!(total("fn=(1)\n"), None);
+        assert_eq!(parse_total("summary: 7\n"), Some(7));
+        assert_eq!(parse_total("fn=(1)\n"), None);
     }
 }

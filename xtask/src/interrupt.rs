@@ -1,7 +1,7 @@
-//! Ctrl-C and SIGTERM in the midst of work that has to be cleaned up after.
+//! Defers SIGINT and SIGTERM so that interrupted work can clean up.
 //!
-//! The only module of this crate with unsafe code. Blocking the signals instead would do without,
-//! but child processes inherit that, and would not end either.
+//! This is the crate's only module with unsafe code. Blocking the signals would need none, but
+//! child processes would inherit the signal mask and could not be interrupted.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,33 +10,34 @@ use anyhow::{Context, Result, ensure};
 use nix::libc::c_int;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 
-static REQUESTED: AtomicBool = AtomicBool::new(false);
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-extern "C" fn request(_signal: c_int) {
-    REQUESTED.store(true, Ordering::Relaxed);
+extern "C" fn handle_signal(_signal: c_int) {
+    INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
-/// From now on the signals do not end this program: it has to ask for them.
-pub(crate) fn defer() -> Result<()> {
+/// Installs handlers so that SIGINT and SIGTERM set a flag instead of terminating the process. The
+/// caller must poll the flag.
+pub(crate) fn install_handlers() -> Result<()> {
     let action = SigAction::new(
-        SigHandler::Handler(request),
+        SigHandler::Handler(handle_signal),
         SaFlags::SA_RESTART,
         SigSet::empty(),
     );
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
-        // SAFETY: the handler does nothing but store to an atomic, which signal-safety(7) allows at
-        // any moment.
+        // SAFETY: the handler only stores to an atomic, which is async-signal-safe (see
+        // signal-safety(7)).
         unsafe { sigaction(signal, &action) }.with_context(|| format!("cannot catch {signal}"))?;
     }
     Ok(())
 }
 
-/// Whether somebody wants an end.
-pub(crate) fn requested() -> bool {
-    REQUESTED.load(Ordering::Relaxed)
+/// Returns whether SIGINT or SIGTERM has been received.
+pub(crate) fn is_requested() -> bool {
+    INTERRUPTED.load(Ordering::Relaxed)
 }
 
 pub(crate) fn check() -> Result<()> {
-    ensure!(!requested(), "interrupted");
+    ensure!(!is_requested(), "interrupted");
     Ok(())
 }

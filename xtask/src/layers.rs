@@ -11,8 +11,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use cargo_metadata::{Metadata, MetadataCommand};
 
-use crate::bill::normal_dependencies;
 use crate::root;
+use crate::sbom::normal_dependencies;
 
 /// Which workspace crates each crate may depend on. A crate that is not named here fails.
 const ALLOWED: &[(&str, &[&str])] = &[

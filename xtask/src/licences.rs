@@ -4,8 +4,8 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::programs::run_shown;
-use crate::stage::Run;
+use crate::programs::run_in_foreground;
+use crate::stage::TestRun;
 use crate::workspace::cargo;
 use crate::{root, tools};
 
@@ -19,21 +19,22 @@ fn cargo_deny(checks: &[&str]) -> Result<Command> {
 }
 
 /// Runs the checks that need only the package registry.
-pub(crate) fn check(run: &Run) -> Result<()> {
-    // cargo-deny reads the crates of other platforms too, which no build has downloaded.
-    if run.check(
+pub(crate) fn check(run: &TestRun) -> Result<()> {
+    // Fetch first, because cargo-deny also reads crates for other platforms that no build has
+    // downloaded.
+    if run.check_command(
         "crates of every platform",
         cargo().args(["fetch", "--locked"]),
     )? {
-        run.check("licences", &cargo_deny(&["bans", "licenses", "sources"])?)?;
+        run.check_command("licences", &cargo_deny(&["bans", "licenses", "sources"])?)?;
     }
     Ok(())
 }
 
-/// `cargo xtask advisories`. It is not part of the tests, because its result changes without a
-/// commit.
-pub(crate) fn advisories() -> Result<()> {
-    run_shown(
+/// Runs `cargo xtask advisories`. This check is separate from the tests because its result can
+/// change without a commit.
+pub(crate) fn check_advisories() -> Result<()> {
+    run_in_foreground(
         &mut cargo_deny(&["advisories"])?,
         "a dependency has an advisory, or the database cannot be downloaded",
     )

@@ -1,11 +1,9 @@
-//! Checks, generators, tests and the demo of this workspace.
+//! Development tasks for this workspace: checks, generators, tests and the demo.
 //!
-//! `cargo xtask help` lists the commands. Each one names what it is about to do, does it, and can
-//! be repeated.
+//! `cargo xtask help` lists the commands. Each command prints its steps and is safe to rerun.
 
 mod architecture;
 mod bench;
-mod bill;
 mod cluster;
 mod conformance;
 mod debian;
@@ -20,6 +18,7 @@ mod nextest;
 mod programs;
 mod release;
 mod revision;
+mod sbom;
 mod stage;
 mod tests;
 mod tools;
@@ -41,49 +40,49 @@ struct Arguments {
 }
 
 const EXAMPLES: &str = "Examples:
-  cargo xtask demo              the main job, end to end, on this machine
-  cargo xtask build             programs to use here or to copy to a gateway
-  cargo xtask release           everything that is published of a version
-  cargo xtask test              everything CI checks
-  cargo xtask test --only lab   only the tests on real processes in network namespaces
-  cargo xtask test-upgrade      upgrades from every release, as the manual describes them
-  cargo xtask cluster up        a real Kubernetes with two nodes, in namespaces of this machine
-  cargo xtask cluster quickstart  the same, and getvpn on it: from nothing to an encrypted group
-  cargo xtask layers            do the crates depend on each other only as the architecture allows?
-  cargo xtask generate --check  are the generated files current?
-  cargo xtask bench --peers     how fast is the data path next to other VPNs on this machine?
-  cargo xtask instructions      does a packet cost more than it did?
-  cargo xtask conformance       which behaviours of a GET VPN are shown by which tests?";
+  cargo xtask demo              run an encrypted group end to end on this machine
+  cargo xtask build             build static binaries for this machine or a gateway
+  cargo xtask release           build all release artifacts
+  cargo xtask test              run everything that CI checks
+  cargo xtask test --only lab   run only the tests on real processes in network namespaces
+  cargo xtask test-upgrade      test the documented upgrade from every release
+  cargo xtask cluster up        start a two-node Kubernetes cluster in local namespaces
+  cargo xtask cluster quickstart  start the cluster, install getvpn and create an encrypted group
+  cargo xtask layers            check crate dependencies against the architecture
+  cargo xtask generate --check  check that generated files are up to date
+  cargo xtask bench --peers     benchmark the data path against other VPNs
+  cargo xtask instructions      check instruction counts for regressions
+  cargo xtask conformance       map GET VPN behaviours to the tests that cover them";
 
 #[derive(Subcommand)]
 enum Command {
-    /// Build development programs and run the main job: three key servers, four members, encrypted
-    /// traffic, rekey and loss of the primary under traffic. `build` makes the programs to use
+    /// Run the demo with development binaries: three key servers, four members, encrypted traffic,
+    /// and a rekey and primary failover under traffic. Use `build` for production binaries
     Demo(demo::Arguments),
-    /// Build all programs for use, static and optimised, into `target/programs`
-    Build(Build),
-    /// Format, lints, layers, documentation, unit, property, lab and interoperability tests
+    /// Build all binaries, statically linked and optimised, into `target/programs`
+    Build(BuildArgs),
+    /// Check formatting, lints, layers and documentation, and run the unit, property, lab and
+    /// interoperability tests
     Test(tests::Arguments),
     /// Build the earlier releases from their commits, and upgrade each on a cluster, under traffic
     TestUpgrade(upgrade::Arguments),
     /// Download the RustSec database and fail if a dependency has an advisory
     Advisories,
-    /// A real Kubernetes on this machine: bring it up, look at it, take it down
+    /// Start, inspect or stop a real Kubernetes cluster on this machine
     #[command(subcommand)]
     Cluster(cluster::Action),
-    /// Build container images of our programs, reproducibly, without a registry or a daemon
+    /// Build reproducible container images without a registry or a daemon
     Images(images::Arguments),
-    /// Build everything that is published of a version: programs, packages, images, charts,
-    /// manifests, bill of materials
+    /// Build all release artifacts: binaries, packages, images, charts, manifests and the SBOM
     Release(release::Arguments),
-    /// Check that crates depend on each other only in the allowed direction, and stay pure
+    /// Check that crate dependencies follow the allowed direction and that pure crates have no I/O
+    /// dependencies
     Layers,
-    /// Count which behaviours of a GET VPN are shown by which tests
+    /// Report which tests cover each GET VPN behaviour
     Conformance(conformance::Arguments),
-    /// Measure the data path on this machine, alone or next to other VPNs; writes table, JSON and
-    /// plot
+    /// Benchmark the data path, optionally against other VPNs; writes a table, JSON and a plot
     Bench(bench::Arguments),
-    /// Count the instructions of packets, messages and registrations, and compare with before
+    /// Count instructions per packet, message and registration, and compare them with the baseline
     Instructions(instructions::Arguments),
     /// Write the generated files (CRDs, reference pages)
     Generate(generate::Arguments),
@@ -91,20 +90,20 @@ enum Command {
 
 /// Options of `cargo xtask build`.
 #[derive(clap::Args)]
-struct Build {
-    /// Build profile; `dist` takes longer and is a little faster
+struct BuildArgs {
+    /// Cargo profile; `dist` takes longer to build and produces slightly faster binaries
     #[arg(long, default_value = "release")]
     profile: String,
 }
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().command {
-        Command::Build(arguments) => workspace::build_for_use(&arguments.profile)
-            .map(|programs| println!("the programs are in {}", programs.display())),
+        Command::Build(arguments) => workspace::build_production(&arguments.profile)
+            .map(|programs| println!("the binaries are in {}", programs.display())),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Test(arguments) => tests::run(&arguments),
         Command::TestUpgrade(arguments) => upgrade::run(&arguments),
-        Command::Advisories => licences::advisories(),
+        Command::Advisories => licences::check_advisories(),
         Command::Cluster(action) => cluster::run(&action),
         Command::Images(arguments) => images::run(&arguments),
         Command::Release(arguments) => release::run(&arguments),
@@ -123,20 +122,20 @@ fn main() -> ExitCode {
     }
 }
 
-/// The root of the workspace that cargo runs this in. A copied `target` folder may hold a program
-/// that was built elsewhere.
+/// Returns the workspace root. Prefers the runtime `CARGO_MANIFEST_DIR`, because a copied `target`
+/// directory may contain an xtask binary built in another checkout.
 fn root() -> &'static Path {
     static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
         let package = std::env::var_os("CARGO_MANIFEST_DIR")
             .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from);
         let root = package.parent();
-        root.expect("xtask lies one level below the workspace root")
+        root.expect("xtask is one level below the workspace root")
             .to_owned()
     });
     &ROOT
 }
 
-/// Where cargo puts what it builds.
+/// Returns Cargo's target directory.
 fn target_directory() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }

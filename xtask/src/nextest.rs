@@ -8,19 +8,20 @@ use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
 use serde_json::Value;
 
-use crate::stage::{Run, at_idle_priority};
+use crate::stage::{TestRun, at_idle_priority};
 use crate::workspace::{self, cargo};
 use crate::{conformance, programs, root, tools};
 
-/// The variable with the seed of property tests.
-const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
+/// Environment variable that sets the proptest RNG seed.
+const PROPTEST_SEED_VAR: &str = "PROPTEST_RNG_SEED";
 
-/// Built tests. Running them does not start cargo, so it does not wait for another build.
+/// Runner for prebuilt test binaries. It does not invoke cargo, so it never blocks on another
+/// build.
 pub(crate) struct Nextest<'a> {
-    run: &'a Run,
+    run: &'a TestRun,
     program: PathBuf,
-    /// The reasons of `#[ignore]`, by function name.
-    reasons: BTreeMap<String, String>,
+    /// `#[ignore]` reasons, keyed by test function name.
+    ignore_reasons: BTreeMap<String, String>,
 }
 
 /// One invocation of nextest.
@@ -56,20 +57,20 @@ impl Stage {
 }
 
 impl<'a> Nextest<'a> {
-    /// Builds the programs and all tests. Returns `None` if that fails.
-    pub(crate) fn build(run: &'a Run) -> Result<Option<Self>> {
+    /// Builds the binaries and all tests. Returns `None` if the build fails.
+    pub(crate) fn build(run: &'a TestRun) -> Result<Option<Self>> {
         let program = tools::nextest()?;
         let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
-        if !run.check("build", &build)? {
+        if !run.check_command("build", &build)? {
             return Ok(None);
         }
         let metadata = ["metadata", "--format-version=1", "--locked", "--no-deps"];
         files::write(
-            &run.file("metadata", "json"),
+            &run.stage_file("metadata", "json"),
             processes::run(cargo().args(metadata))?,
         )?;
-        let mut list = workspace::outside_of_cargo(Command::new(&program));
+        let mut list = workspace::without_cargo_env(Command::new(&program));
         list.args([
             "nextest",
             "list",
@@ -78,23 +79,29 @@ impl<'a> Nextest<'a> {
             "--list-type=binaries-only",
             "--message-format=json",
         ]);
-        files::write(&run.file("binaries", "json"), processes::run(&mut list)?)?;
+        files::write(
+            &run.stage_file("binaries", "json"),
+            processes::run(&mut list)?,
+        )?;
         let reasons = conformance::ignore_reasons()?;
         Ok(Some(Self {
             run,
             program,
-            reasons,
+            ignore_reasons: reasons,
         }))
     }
 
-    /// Runs the tests of a stage, the ignored ones too. Without root, it skips those that need it.
+    /// Runs the tests of `stage`, including ignored tests. Skips tests that need root if the
+    /// process is not root.
     pub(crate) fn run(&self, stage: &Stage) -> Result<()> {
         let mut pending = self.list(stage)?;
         let mut filter = format!("({})", stage.filter);
         for test in pending.extract_if(.., |test| !programs::is_root() && self.needs_root(test)) {
             self.run
-                .skip_test(&test, self.reason(&test).unwrap_or_default());
-            let (_, name) = test.split_once('$').context("a test without a binary")?;
+                .skip_test(&test, self.ignore_reason(&test).unwrap_or_default());
+            let (_, name) = test
+                .split_once('$')
+                .context("test name has no `binary$` prefix")?;
             filter.push_str(&format!(" - test(={name})"));
         }
         if pending.is_empty() {
@@ -108,27 +115,27 @@ impl<'a> Nextest<'a> {
             &stage.threads.to_string(),
         ]);
         command.env("NEXTEST_EXPERIMENTAL_LIBTEST_JSON", "1");
-        command.env("GETVPN_BIN_DIR", workspace::development_directory());
-        // The same cases in every run, so that only a change can change the result. Plain
-        // `cargo test` draws new ones.
-        if std::env::var_os(PROPERTY_SEED).is_none() {
-            command.env(PROPERTY_SEED, "9838");
+        command.env("GETVPN_BIN_DIR", workspace::dev_bin_dir());
+        // Fix the proptest seed so that results depend only on the code. Plain `cargo test` still
+        // generates new cases.
+        if std::env::var_os(PROPTEST_SEED_VAR).is_none() {
+            command.env(PROPTEST_SEED_VAR, "9838");
         }
         command.envs(stage.environment.iter().cloned());
         if stage.idle {
             command = at_idle_priority(&command);
         }
         let ok = self.run.execute(&stage.name, &command, "json")?;
-        let events = files::read_text(&self.run.file(&stage.name, "json"))?;
-        let results = results(&events, &pending);
+        let events = files::read_text(&self.run.stage_file(&stage.name, "json"))?;
+        let results = parse_results(&events, &pending);
         for (test, passed) in &results {
-            self.run.count_test(test, *passed);
+            self.run.record_test(test, *passed);
             if !passed && let Some(message) = panic_message(&events, test) {
-                self.run.explain(test, &message);
+                self.run.add_failure_reason(test, &message);
             }
         }
         if !ok && results.values().all(|passed| *passed) {
-            self.run.count(&stage.name, false);
+            self.run.record_check(&stage.name, false);
         }
         Ok(())
     }
@@ -179,29 +186,29 @@ impl<'a> Nextest<'a> {
             .args(["nextest", action, "--run-ignored=all", "-E", filter]);
         command
             .arg("--cargo-metadata")
-            .arg(self.run.file("metadata", "json"));
+            .arg(self.run.stage_file("metadata", "json"));
         command
             .arg("--binaries-metadata")
-            .arg(self.run.file("binaries", "json"));
+            .arg(self.run.stage_file("binaries", "json"));
         command
     }
 
-    fn reason(&self, test: &str) -> Option<&str> {
-        self.reasons
+    fn ignore_reason(&self, test: &str) -> Option<&str> {
+        self.ignore_reasons
             .get(conformance::function_name(test))
             .map(String::as_str)
     }
 
     fn needs_root(&self, test: &str) -> bool {
-        self.reason(test)
+        self.ignore_reason(test)
             .is_some_and(|reason| reason.starts_with("needs root"))
     }
 }
 
 /// Returns whether each expected test passed, from nextest's events. A test without a result has
 /// failed.
-fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
-    let passed: BTreeSet<String> = parse(events)
+fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
+    let passed: BTreeSet<String> = parse_events(events)
         .filter(|event| event["type"] == "test" && event["event"] == "ok")
         .filter_map(|event| Some(event["name"].as_str()?.to_owned()))
         .collect();
@@ -213,13 +220,14 @@ fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str
 
 /// Returns the location and the first line of the first panic of a failed test.
 fn panic_message(events: &str, test: &str) -> Option<String> {
-    let event = parse(events).find(|event| event["event"] == "failed" && event["name"] == test)?;
+    let event =
+        parse_events(events).find(|event| event["event"] == "failed" && event["name"] == test)?;
     let (_, panic) = event["stdout"].as_str()?.split_once("panicked at ")?;
     let message = Vec::from_iter(panic.lines().take(2)).join(" ");
     Some(message.chars().take(400).collect())
 }
 
-fn parse(events: &str) -> impl Iterator<Item = Value> {
+fn parse_events(events: &str) -> impl Iterator<Item = Value> {
     events
         .lines()
         .filter_map(|line| serde_json::from_str(line).ok())
@@ -236,7 +244,7 @@ mod tests {
             {"type":"test","event":"ignored","name":"c"}
             {"type":"test","event":"started","name":"d"}"#;
         let expected = ["a", "b", "c", "d", "e"].map(String::from).into();
-        let passed = Vec::from_iter(results(events, &expected).into_values());
+        let passed = Vec::from_iter(parse_results(events, &expected).into_values());
         assert_eq!(passed, [true, false, false, false, false]);
     }
 

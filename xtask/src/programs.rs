@@ -1,11 +1,12 @@
-//! Are the programs there that a command needs? `xtask/setup` installs them.
+//! Checks for and runs external tools. `xtask/setup` installs them.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use processes::find_executable;
 
-/// Fails with one line that names every missing program and the remedy.
+/// Checks that all `programs` are installed. The error lists the missing programs and the `remedy`
+/// command.
 pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
     let missing: Vec<&str> = programs
         .iter()
@@ -21,13 +22,14 @@ pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
     )
 }
 
-/// Whether this process may make network namespaces.
+/// Returns whether the process runs as root, which is required to create network namespaces.
 pub(crate) fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Runs a program whose output the user sees; `failure` is the error when it fails.
-pub(crate) fn run_shown(command: &mut Command, failure: &str) -> Result<()> {
+/// Runs `command` with inherited stdout and stderr. Returns `failure` as the error if it exits
+/// unsuccessfully.
+pub(crate) fn run_in_foreground(command: &mut Command, failure: &str) -> Result<()> {
     let status = command.status();
     let status =
         status.with_context(|| format!("cannot start {}", command.get_program().display()))?;

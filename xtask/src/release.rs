@@ -1,4 +1,4 @@
-//! `cargo xtask release`: everything that is published of a version, in one directory.
+//! `cargo xtask release`: builds all release artifacts into one directory.
 
 mod krew;
 mod manifests;
@@ -13,49 +13,49 @@ use e2e_cluster::tar::{Entry, Tree, compress, pack};
 use processes::find_executable;
 
 use crate::architecture::Architecture;
-use crate::bill::{CrateGraph, SHIPPED_BINARIES};
 use crate::debian::{self, Package};
 use crate::images;
 use crate::revision::version;
-use crate::windows::{self, PLUGIN};
+use crate::sbom::{CrateGraph, SHIPPED_BINARIES};
+use crate::windows::{self, PLUGIN_BINARY};
 use crate::{root, target_directory, workspace};
 
 /// Options of `cargo xtask release`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Architecture to build for; repeat it for several. Without it, all that this machine can
-    /// build for
+    /// Architecture to build for; may be repeated. Defaults to every architecture that this machine
+    /// has a toolchain for
     #[arg(long = "arch", value_enum, value_name = "NAME")]
     architectures: Vec<Architecture>,
-    /// Build profile of our programs; `dev` is quick, and not for use
+    /// Cargo profile for the binaries; `dev` builds quickly but is not for production
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Address of the directory in which the files will be published, for the manifest of the
-    /// kubectl plugin
+    /// Base URL at which the artifacts will be published, used in the kubectl plugin's krew
+    /// manifest
     #[arg(long, value_name = "URL")]
     published_at: Option<String>,
-    /// Address of the repository, for the labels of images
+    /// URL of the source repository, used in image labels
     #[arg(long, value_name = "URL")]
     source: Option<String>,
 }
 
-/// Where the files are put.
-pub(crate) fn directory() -> PathBuf {
+/// Returns the output directory for release artifacts.
+pub(crate) fn output_dir() -> PathBuf {
     target_directory().join("release-artefacts")
 }
 
-/// Builds and packs everything.
+/// Builds and packages all release artifacts.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    // Everything that can be missing is looked for before anything long is done.
-    let architectures = possible(&arguments.architectures)?;
-    let helm = manifests::helm()?;
+    // Check all prerequisites before starting the slow builds.
+    let architectures = buildable_architectures(&arguments.architectures)?;
+    let helm = manifests::require_helm()?;
     for program in ["dpkg-deb", "readelf"] {
         if find_executable(program).is_none() {
             bail!("{program} is not installed: run this on Debian, after `xtask/setup`");
         }
     }
-    let has_windows = has_windows(arguments, &architectures)?;
-    let directory = directory();
+    let has_windows = should_build_windows(arguments, &architectures)?;
+    let directory = output_dir();
     if directory.exists() {
         std::fs::remove_dir_all(&directory)?;
     }
@@ -63,110 +63,119 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
     let mut crates = CrateGraph::for_shipped_binaries(&architectures)?;
     if has_windows {
-        crates.add_target(windows::TARGET, &[PLUGIN])?;
+        crates.add_target(windows::TARGET, &[PLUGIN_BINARY])?;
     }
     let notices = crates.notices()?;
     let mut packages = Vec::new();
     for architecture in &architectures {
-        let system = debian::System::of(*architecture)?;
-        let programs = build(&arguments.profile, &system)?;
-        let build = images::Build {
-            programs: &programs,
-            system: &system,
+        let system = debian::Sysroot::for_architecture(*architecture)?;
+        let bin_dir = build_binaries(&arguments.profile, &system)?;
+        let build = images::BuildInputs {
+            bin_dir: &bin_dir,
+            sysroot: &system,
             notices: &notices,
             tag: version(),
             source: arguments.source.as_deref(),
             is_compressed: true,
         };
-        packages.push((*architecture, pack_for(&build, &directory)?));
+        packages.push((*architecture, pack_architecture(&build, &directory)?));
     }
-    let mut systems: Vec<_> = architectures
+    let mut platforms: Vec<_> = architectures
         .iter()
         .map(|it| ("linux", it.name()))
         .collect();
     if has_windows {
         let system = ("windows", Architecture::Amd64.name());
         let program = windows::build(&arguments.profile)?;
-        let content = archive(&program, &notices)?;
-        files::write(&directory.join(archive_name(PLUGIN, system)), content)?;
-        systems.push(system);
+        let content = binary_archive(&program, &notices)?;
+        files::write(
+            &directory.join(archive_name(PLUGIN_BINARY, system)),
+            content,
+        )?;
+        platforms.push(system);
     }
     manifests::write(&helm, &directory)?;
-    let bill = serde_json::to_vec_pretty(&crates.to_sbom(&packages)?)?;
+    let sbom_json = serde_json::to_vec_pretty(&crates.to_sbom(&packages)?)?;
     files::write(
         &directory.join(format!("getvpn-{}.cdx.json", version())),
-        bill,
+        sbom_json,
     )?;
-    let plugin = krew::manifest(&systems, &directory, arguments.published_at.as_deref())?;
+    let plugin = krew::manifest(&platforms, &directory, arguments.published_at.as_deref())?;
     files::write(&directory.join("getvpn.yaml"), plugin)?;
     finish(&directory)?;
     if arguments.profile == "dev" {
         println!(
-            "These are development builds, which keep keys in memory for debugging: not for use."
+            "These are development builds, which keep keys in memory for debugging. Do not use them in production."
         );
     }
     Ok(())
 }
 
-/// The architectures to build for. One that was asked for must be possible.
-fn possible(asked: &[Architecture]) -> Result<Vec<Architecture>> {
+/// Returns the architectures to build for. Fails if the toolchain for an explicitly requested
+/// architecture is missing.
+fn buildable_architectures(requested: &[Architecture]) -> Result<Vec<Architecture>> {
     let all = [Architecture::Amd64, Architecture::Arm64];
-    let mut possible = Vec::new();
+    let mut buildable = Vec::new();
     for architecture in all {
-        let is_asked = asked.contains(&architecture);
-        if (is_asked || asked.is_empty())
-            && is_possible(
+        let is_requested = requested.contains(&architecture);
+        if (is_requested || requested.is_empty())
+            && check_toolchain(
                 architecture.name(),
                 &architecture.missing_tools()?,
-                is_asked,
+                is_requested,
             )?
         {
-            possible.push(architecture);
+            buildable.push(architecture);
         }
     }
-    Ok(possible)
+    Ok(buildable)
 }
 
-/// Whether the kubectl plugin is built for Windows, too: with all that is for use on x86-64.
-fn has_windows(arguments: &Arguments, possible: &[Architecture]) -> Result<bool> {
-    let is_asked = !arguments.architectures.is_empty();
+/// Returns whether to build the kubectl plugin for Windows, which is part of every non-`dev`
+/// release that includes amd64.
+fn should_build_windows(arguments: &Arguments, buildable: &[Architecture]) -> Result<bool> {
+    let is_requested = !arguments.architectures.is_empty();
     Ok(arguments.profile != "dev"
-        && possible.contains(&Architecture::Amd64)
-        && is_possible("Windows", &windows::missing()?, is_asked)?)
+        && buildable.contains(&Architecture::Amd64)
+        && check_toolchain("Windows", &windows::missing_tools()?, is_requested)?)
 }
 
-/// Whether this machine lacks nothing to build for something; if that `must_be`, it is an error.
-fn is_possible(what: &str, missing: &[String], must_be: bool) -> Result<bool> {
+/// Returns whether no tools for `target` are `missing`. Missing tools are an error if
+/// `is_required`, and otherwise print a note.
+fn check_toolchain(target: &str, missing: &[String], is_required: bool) -> Result<bool> {
     let missing = missing.join(", and ");
-    if must_be && !missing.is_empty() {
-        bail!("to build for {what}, this machine lacks {missing}");
+    if is_required && !missing.is_empty() {
+        bail!("cannot build for {target}: this machine lacks {missing}");
     }
     if !missing.is_empty() {
-        println!("note: nothing for {what}, since this machine lacks {missing}");
+        println!("note: skipping {target} because this machine lacks {missing}");
     }
     Ok(missing.is_empty())
 }
 
-/// The programs; answers their directory.
-fn build(profile: &str, system: &debian::System) -> Result<PathBuf> {
-    // What tests use already is there.
+/// Builds the release binaries and returns their directory.
+fn build_binaries(profile: &str, system: &debian::Sysroot) -> Result<PathBuf> {
+    // Reuse the development build that the tests have already compiled.
     if profile == "dev" && system.architecture == Architecture::host()? {
-        return images::development_programs(
+        return images::build_dev_binaries(
             &SHIPPED_BINARIES,
-            workspace::builder().envs(workspace::version_variables()),
+            workspace::build_command().envs(workspace::version_variables()),
         );
     }
-    let programs = workspace::build_for(profile, &SHIPPED_BINARIES, system)?;
-    images::must_be_static(&programs, &SHIPPED_BINARIES, system)?;
-    Ok(programs)
+    let bin_dir = workspace::build_for_sysroot(profile, &SHIPPED_BINARIES, system)?;
+    images::ensure_static(&bin_dir, &SHIPPED_BINARIES, system)?;
+    Ok(bin_dir)
 }
 
-/// Archives of the programs, Debian packages and images for one architecture; answers Debian's
-/// packages in the images.
-fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Package>> {
-    let architecture = build.system.architecture.name();
+/// Writes the binary archives, Debian packages and images for one architecture. Returns the Debian
+/// packages included in the images.
+fn pack_architecture(
+    build: &images::BuildInputs<'_>,
+    directory: &Path,
+) -> Result<BTreeSet<Package>> {
+    let architecture = build.sysroot.architecture.name();
     for program in SHIPPED_BINARIES {
-        let content = archive(&build.programs.join(program), build.notices)?;
+        let content = binary_archive(&build.bin_dir.join(program), build.notices)?;
         let name = archive_name(program, ("linux", architecture));
         files::write(&directory.join(name), content)?;
     }
@@ -177,16 +186,19 @@ fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Pack
     images::pack_product(build, &images)
 }
 
-/// An operating system and an architecture, by the names that Go and krew give them.
-type System<'a> = (&'a str, &'a str);
+/// An operating system and architecture pair, named as in Go and krew.
+type Platform<'a> = (&'a str, &'a str);
 
-fn archive_name(program: &str, (system, architecture): System<'_>) -> String {
-    format!("{program}-{}-{system}-{architecture}.tar.gz", version())
+fn archive_name(program: &str, (os, architecture): Platform<'_>) -> String {
+    format!("{program}-{}-{os}-{architecture}.tar.gz", version())
 }
 
-/// A program with its licences.
-fn archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
-    let program = file.file_name().context("a program")?.to_string_lossy();
+/// Returns a `.tar.gz` archive with the binary `file`, the licence and the third-party notices.
+fn binary_archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
+    let program = file
+        .file_name()
+        .context("the binary path has no file name")?
+        .to_string_lossy();
     let licence = read(&root().join("LICENSE"))?;
     compress(&pack(&Tree::from([
         (program.into_owned(), Entry::File(0o755, read(file)?)),
@@ -195,14 +207,14 @@ fn archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
     ]))?)
 }
 
-/// Writes the sums and says what there is.
+/// Writes `SHA256SUMS` and prints the list of artifacts.
 fn finish(directory: &Path) -> Result<()> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort_unstable();
-    let sums = sums(directory, &names)?;
+    let sums = sha256_sums(directory, &names)?;
     files::write(&directory.join("SHA256SUMS"), sums)?;
     for name in &names {
         let size = std::fs::metadata(directory.join(name))?.len();
@@ -212,8 +224,8 @@ fn finish(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Lines for `sha256sum --check`.
-fn sums(directory: &Path, names: &[String]) -> Result<String> {
+/// Returns checksums of the files in `names`, in the format of `sha256sum --check`.
+fn sha256_sums(directory: &Path, names: &[String]) -> Result<String> {
     names
         .iter()
         .map(|name| {

@@ -1,4 +1,4 @@
-//! The commit of these sources, and the version that follows from it.
+//! Derives the build version from the Git commit.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
@@ -11,19 +11,19 @@ use crate::root;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Returns the version of programs, images, charts and packages that are built from these sources.
+/// Returns the version for binaries, images, charts and packages built from this checkout.
 ///
-/// Only a clean checkout of the tag `v0.2.0` has the version `0.2.0`. Other commits have a
-/// pre-release version with their time and hash, such as `0.2.0-20260102030405.gabcdef1`.
-/// Uncommitted changes add their own hash.
+/// Only a clean checkout of the tag `v0.2.0` has the version `0.2.0`. Other commits get a
+/// pre-release version with the commit time and hash, such as `0.2.0-20260102030405.gabcdef1`.
+/// Uncommitted changes append a hash of the changes.
 pub(crate) fn version() -> &'static str {
-    static CACHED: LazyLock<String> = LazyLock::new(|| version_of(root()));
+    static CACHED: LazyLock<String> = LazyLock::new(|| compute_version(root()));
     &CACHED
 }
 
-/// Returns seven digits of the commit, with `-dirty` if files differ from it. `None` outside of a
-/// clone.
-pub(crate) fn short() -> Option<String> {
+/// Returns the 7-character commit hash, with `-dirty` appended if there are uncommitted changes.
+/// Returns `None` outside a Git checkout.
+pub(crate) fn short_commit() -> Option<String> {
     git(
         root(),
         &[
@@ -36,11 +36,11 @@ pub(crate) fn short() -> Option<String> {
     )
 }
 
-pub(crate) fn full() -> Option<String> {
+pub(crate) fn full_commit() -> Option<String> {
     git(root(), &["rev-parse", "HEAD"])
 }
 
-fn version_of(sources: &Path) -> String {
+fn compute_version(sources: &Path) -> String {
     let format = [
         "log",
         "-1",
@@ -51,7 +51,7 @@ fn version_of(sources: &Path) -> String {
     let Some(commit) = git(sources, &format) else {
         return format!("{VERSION}-dev");
     };
-    if let Some(changes) = changes(sources) {
+    if let Some(changes) = hash_uncommitted_changes(sources) {
         return format!("{VERSION}-{commit}.d{:07x}", changes >> 36);
     }
     match git(
@@ -64,7 +64,7 @@ fn version_of(sources: &Path) -> String {
 }
 
 /// Returns a hash of the uncommitted changes, if there are any.
-fn changes(sources: &Path) -> Option<u64> {
+fn hash_uncommitted_changes(sources: &Path) -> Option<u64> {
     git(sources, &["status", "--porcelain"])?;
     let mut hasher = DefaultHasher::new();
     git(sources, &["diff", "--binary", "HEAD"]).hash(&mut hasher);
@@ -78,9 +78,9 @@ fn changes(sources: &Path) -> Option<u64> {
     Some(hasher.finish())
 }
 
-/// Returns the output of git, unless it fails or prints nothing.
+/// Runs git and returns its output, or `None` if it fails or prints nothing.
 fn git(sources: &Path, arguments: &[&str]) -> Option<String> {
-    // Sources without a repository may be inside of another project's.
+    // Without a `.git` here, git could pick up the repository of an enclosing project.
     if !sources.join(".git").exists() {
         return None;
     }
@@ -110,7 +110,7 @@ mod tests {
                 .current_dir(&directory)
                 .args(["-e", "-c", &format!("{commit}\n{script}")]))
             .expect(script);
-            version_of(directory.path())
+            compute_version(directory.path())
         };
         let versions = [
             after("echo 1 >file"),

@@ -1,4 +1,4 @@
-//! Runs the stages of a test run, also from several threads, and counts their results.
+//! Runs the stages of a test run, possibly in parallel, and counts their results.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,19 +11,19 @@ use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
 use processes::{format_command, kill_tree, tail_file};
 
-use crate::conformance::{Outcome, Results};
+use crate::conformance::{Outcome, TestResults};
 use crate::{interrupt, target_directory};
 
-/// Timeout of one stage. Tests have their own, in `.config/nextest.toml`.
-const TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// Timeout for one stage. Per-test timeouts are set in `.config/nextest.toml`.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a running stage prints the last line of its log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
-/// Lines of a failed stage's log that the summary prints.
-const LINES: usize = 400;
+/// Number of lines that the summary prints from the end of a failed stage's log.
+const LOG_TAIL_LINES: usize = 400;
 
 /// A test run. Each stage writes to its own log.
-pub(crate) struct Run {
+pub(crate) struct TestRun {
     start: Instant,
     directory: PathBuf,
     counts: Mutex<Counts>,
@@ -38,10 +38,10 @@ struct Counts {
     skipped: BTreeMap<String, usize>,
     /// Name, duration and success of each finished stage.
     stages: Vec<(String, Duration, bool)>,
-    results: Results,
+    results: TestResults,
 }
 
-impl Run {
+impl TestRun {
     /// Starts a run whose logs are in `target/NAME`.
     pub(crate) fn new(name: &str) -> Result<Self> {
         let directory = std::path::absolute(target_directory().join(name))?;
@@ -61,43 +61,43 @@ impl Run {
         }
     }
 
-    /// Returns the path of a file of a stage.
-    pub(crate) fn file(&self, stage: &str, extension: &str) -> PathBuf {
+    /// Returns the path of the output file of `stage` with the given extension.
+    pub(crate) fn stage_file(&self, stage: &str, extension: &str) -> PathBuf {
         let name = stage.replace(|letter: char| !letter.is_alphanumeric(), "-");
         self.directory.join(name).with_extension(extension)
     }
 
-    /// Runs a command that passes or fails as a whole.
-    pub(crate) fn check(&self, stage: &str, command: &Command) -> Result<bool> {
+    /// Runs `command` as a stage and counts it as a single check. Returns whether it passed.
+    pub(crate) fn check_command(&self, stage: &str, command: &Command) -> Result<bool> {
         let ok = self.execute(stage, command, "log")?;
-        self.count(stage, ok);
+        self.record_check(stage, ok);
         Ok(ok)
     }
 
-    /// Runs a function that passes or fails as a whole.
-    pub(crate) fn call(&self, stage: &str, function: impl FnOnce() -> Result<()>) -> bool {
+    /// Runs `function` as a stage and counts it as a single check. Returns whether it passed.
+    pub(crate) fn check_fn(&self, stage: &str, function: impl FnOnce() -> Result<()>) -> bool {
         let start = Instant::now();
         let result = function();
         if let Err(error) = &result {
-            let _ = fs::write(self.file(stage, "log"), format!("error: {error:#}\n"));
+            let _ = fs::write(self.stage_file(stage, "log"), format!("error: {error:#}\n"));
         }
         self.finish_stage(stage, start, result.is_ok());
-        self.count(stage, result.is_ok());
+        self.record_check(stage, result.is_ok());
         result.is_ok()
     }
 
-    /// Runs a command without counting it. Its standard output goes to the stage's file with the
-    /// extension `output`.
+    /// Runs `command` as a stage without adding to the pass and fail counts. Stdout goes to the
+    /// stage's file with the extension `output`.
     pub(crate) fn execute(&self, stage: &str, command: &Command, output: &str) -> Result<bool> {
         interrupt::check()?;
         self.print(&format!("start   {stage}"));
-        let log = self.file(stage, "log");
+        let log = self.stage_file(stage, "log");
         files::write(&log, format!("$ {}\n", format_command(command)))?;
         let append = |extension| {
             File::options()
                 .create(true)
                 .append(true)
-                .open(self.file(stage, extension))
+                .open(self.stage_file(stage, extension))
         };
         let start = Instant::now();
         let mut child = with_prefix(&[], command)
@@ -111,10 +111,10 @@ impl Run {
             if let Some(status) = child.try_wait()? {
                 break status;
             }
-            if start.elapsed() > TIMEOUT {
+            if start.elapsed() > STAGE_TIMEOUT {
                 self.print(&format!("timeout {stage}"));
             }
-            if start.elapsed() > TIMEOUT || interrupt::requested() {
+            if start.elapsed() > STAGE_TIMEOUT || interrupt::is_requested() {
                 kill_tree(child.id());
                 break child.wait()?;
             }
@@ -130,8 +130,8 @@ impl Run {
         Ok(status.success())
     }
 
-    /// Counts a check that is not a test.
-    pub(crate) fn count(&self, name: &str, ok: bool) {
+    /// Records the result of a check that is not a test.
+    pub(crate) fn record_check(&self, name: &str, ok: bool) {
         let mut counts = self.counts();
         if ok {
             counts.passed += 1;
@@ -140,27 +140,27 @@ impl Run {
         }
     }
 
-    /// Counts a test that ran.
-    pub(crate) fn count_test(&self, test: &str, ok: bool) {
-        self.count(test, ok);
+    /// Records whether a test passed.
+    pub(crate) fn record_test(&self, test: &str, ok: bool) {
+        self.record_check(test, ok);
         let outcome = if ok { Outcome::Passed } else { Outcome::Failed };
-        self.counts().results.add(test, outcome);
+        self.counts().results.record(test, outcome);
     }
 
-    /// Counts a test that did not run.
+    /// Records a test as skipped.
     pub(crate) fn skip_test(&self, test: &str, reason: &str) {
         self.skip(reason);
-        self.counts().results.add(test, Outcome::Skipped);
+        self.counts().results.record(test, Outcome::Skipped);
     }
 
-    /// Adds the reason to the summary's line for a failed test.
-    pub(crate) fn explain(&self, test: &str, reason: &str) {
+    /// Appends `reason` to a failed test's line in the summary.
+    pub(crate) fn add_failure_reason(&self, test: &str, reason: &str) {
         if let Some(line) = self.counts().failed.iter_mut().find(|line| *line == test) {
             *line = format!("{test}\n    {reason}");
         }
     }
 
-    /// Counts a check that did not run.
+    /// Records a check as skipped.
     pub(crate) fn skip(&self, reason: &str) {
         *self.counts().skipped.entry(reason.to_owned()).or_default() += 1;
     }
@@ -177,25 +177,29 @@ impl Run {
     pub(crate) fn finish(&self) -> Result<()> {
         let counts = self.counts();
         for (stage, ..) in counts.stages.iter().filter(|(.., ok)| !ok) {
-            let log = self.file(stage, "log");
+            let log = self.stage_file(stage, "log");
             println!(
                 "\n== {stage}: {}\n{}",
                 log.display(),
-                tail_file(&log, LINES)
+                tail_file(&log, LOG_TAIL_LINES)
             );
         }
         println!("\n== summary");
         for (stage, time, ok) in &counts.stages {
-            println!("{}  {:>6.1} s  {stage}", status(*ok), time.as_secs_f64());
+            println!(
+                "{}  {:>6.1} s  {stage}",
+                status_label(*ok),
+                time.as_secs_f64()
+            );
         }
-        println!("{:>14.1} s  in all\n", self.start.elapsed().as_secs_f64());
+        println!("{:>14.1} s  total\n", self.start.elapsed().as_secs_f64());
         print!("{}", counts.summary());
         ensure!(counts.failed.is_empty(), "{} failed", counts.failed.len());
         Ok(())
     }
 
     fn finish_stage(&self, stage: &str, start: Instant, ok: bool) {
-        self.print(&format!("{}  {stage}", status(ok)));
+        self.print(&format!("{}  {stage}", status_label(ok)));
         self.counts()
             .stages
             .push((stage.to_owned(), start.elapsed(), ok));
@@ -228,14 +232,14 @@ impl Counts {
     }
 }
 
-fn status(ok: bool) -> &'static str {
+fn status_label(ok: bool) -> &'static str {
     if ok { "ok    " } else { "FAILED" }
 }
 
-/// Returns a command that uses only the CPU time that the tests leave over.
+/// Wraps `command` to run under `SCHED_IDLE`, so that it does not take CPU time from the tests.
 pub(crate) fn at_idle_priority(command: &Command) -> Command {
-    // The kernel divides CPU time between sessions first (sched(7), autogroup), so the command gets
-    // its own.
+    // Start a new session with a low autogroup priority, because the kernel divides CPU time
+    // between sessions first (see sched(7)).
     let script = r#"echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@""#;
     with_prefix(&["setsid", "--wait", "sh", "-c", script, "sh"], command)
 }
@@ -268,27 +272,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stage_keeps_its_output_and_does_not_wait_for_a_process_that_it_leaves_behind() {
+    fn stage_captures_output_and_ignores_background_processes() {
         let directory = tempfile::tempdir().expect("a directory");
-        let run = Run::in_directory(directory.path().to_owned());
+        let run = TestRun::in_directory(directory.path().to_owned());
         let mut command = Command::new("sh");
         command
             .args(["-c", "sleep 3000 & echo $!; echo $WORD >&2; exit 3"])
             .env("WORD", "one");
         assert!(!run.execute("a stage", &command, "out").expect("a shell"));
-        let read = |extension| fs::read_to_string(run.file("a stage", extension)).expect("a file");
+        let read =
+            |extension| fs::read_to_string(run.stage_file("a stage", extension)).expect("a file");
         kill_tree(read("out").trim().parse().expect("a process id"));
         assert!(read("log").ends_with("\none\n"));
     }
 
     #[test]
     fn skipped_tests_are_counted_by_reason_and_not_as_passed() {
-        let run = Run::in_directory(PathBuf::new());
-        run.count_test("a", true);
+        let run = TestRun::in_directory(PathBuf::new());
+        run.record_test("a", true);
         run.skip_test("b", "needs root");
         run.skip_test("c", "needs root");
         assert!(run.finish().is_ok());
-        run.count_test("d", false);
+        run.record_test("d", false);
         assert_eq!(
             run.counts().summary(),
             "failed: d\n2 skipped: needs root\n1 passed, 1 failed, 2 skipped\n"

@@ -1,7 +1,7 @@
-//! `cargo xtask test`: everything that must hold before a change lands.
+//! `cargo xtask test`: runs all checks and tests that a change must pass.
 //!
-//! Tests that keep both cores busy run one stage after the other, because they time out when they
-//! compete. The checks that only compute run beside them at idle priority.
+//! CPU-heavy test stages run sequentially, because they time out when they compete for two cores.
+//! Checks that are not timing-sensitive run in parallel with them at idle priority.
 
 use std::process::Command;
 
@@ -9,58 +9,61 @@ use anyhow::Result;
 use e2e_cluster::binaries::Versions;
 use e2e_cluster::paths::ClusterPaths;
 
-use crate::cluster::Own;
+use crate::cluster::TempCluster;
 use crate::nextest::{Nextest, Stage};
-use crate::stage::{Run, at_idle_priority};
+use crate::stage::{TestRun, at_idle_priority};
 use crate::workspace::{self, cargo};
 use crate::{
     cluster, conformance, generate, images, interrupt, layers, licences, programs, windows,
 };
 
-// These filtersets divide all tests between them, except for the one of `cargo xtask test-upgrade`.
-const PAGES: &str = "binary_id(e2e::pages)";
-const SIMULATION: &str = "binary_id(e2e::worlds)";
-const CHART: &str = "binary_id(e2e::chart)";
-const LAB: &str = "binary_id(e2e::lab) - test(/^alone::/)";
-const LAB_ALONE: &str = "binary_id(e2e::lab) & test(/^alone::/)";
-const CLUSTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
-/// Cluster tests that break or replace parts that all use, or that read what the others did.
-const EXCLUSIVE: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
+// These nextest filtersets cover every test except the upgrade test, which
+// `cargo xtask test-upgrade` runs.
+const DOCS_FILTER: &str = "binary_id(e2e::pages)";
+const SIMULATION_FILTER: &str = "binary_id(e2e::worlds)";
+const CHART_FILTER: &str = "binary_id(e2e::chart)";
+const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^alone::/)";
+const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
+const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
+/// Cluster tests that must run alone, because they disrupt shared components or inspect the effects
+/// of earlier tests.
+const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
     | test(/key_servers_come_go|the_operator_used_every_right/))";
-const UNIT: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
+const UNIT_FILTER: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
 
-/// Unit tests that run again with a real API server, which must agree with them.
-const VALIDATION_RULES: &str = "binary_id(crds::cel_rules)";
+/// CEL validation unit tests, which are rerun against a real API server to confirm the same
+/// results.
+const CEL_RULES_FILTER: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that run on the hardened cluster too.
-const EVERY_CLUSTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
+const HARDENED_FILTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
     - test(the_webhook_answers_quickly)";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only this part
+    /// Run only this test suite
     #[arg(long, value_enum)]
-    only: Option<Part>,
+    only: Option<Suite>,
 }
 
-/// Parts of the tests.
+/// Test suites that `--only` can select.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
+enum Suite {
     /// Format, lints, layers, generated files, documentation, licences
     Static,
     /// Unit and property tests, the simulation, and instruction counts
     Unit,
     /// Tests on real processes in network namespaces, and with independent tools
     Lab,
-    /// Tests of the charts, and on Kubernetes clusters that are created for them on this machine
+    /// Chart tests, and tests on temporary local Kubernetes clusters
     Cluster,
 }
 
-impl Part {
+impl Suite {
     const ALL: [Self; 4] = [Self::Static, Self::Unit, Self::Lab, Self::Cluster];
 
-    /// Returns the third-party programs that its tests run.
-    fn programs(self) -> &'static [&'static str] {
+    /// Returns the third-party tools that the suite needs.
+    fn required_tools(self) -> &'static [&'static str] {
         match self {
             Self::Static => &["git"],
             Self::Unit => &["ip", "nft", "openssl", "python3", "tshark", "valgrind"],
@@ -77,7 +80,7 @@ impl Part {
                 "swanctl",
                 "tshark",
             ],
-            // `cluster::check` looks for those of the cluster itself.
+            // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             Self::Cluster => &[
                 "busybox", "curl", "etcdctl", "iperf3", "lua5.4", "ping", "promtool", "python3",
             ],
@@ -85,49 +88,53 @@ impl Part {
     }
 }
 
-/// Runs the parts and prints the counts. Fails if a check or a test failed.
+/// Runs the selected suites and prints a summary. Fails if a check or a test failed.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let parts = arguments.only.map_or(Part::ALL.to_vec(), |part| vec![part]);
-    let mut needed: Vec<&str> = parts
+    let suites = arguments
+        .only
+        .map_or(Suite::ALL.to_vec(), |suite| vec![suite]);
+    let mut needed: Vec<&str> = suites
         .iter()
-        .flat_map(|part| part.programs())
+        .flat_map(|suite| suite.required_tools())
         .copied()
         .collect();
     needed.sort_unstable();
     needed.dedup();
     programs::require(&needed, "xtask/setup --tests")?;
-    if parts.contains(&Part::Cluster) && programs::is_root() {
-        cluster::check()?;
+    if suites.contains(&Suite::Cluster) && programs::is_root() {
+        cluster::check_prerequisites()?;
     }
-    interrupt::defer()?;
+    interrupt::install_handlers()?;
 
-    let run = Run::new("test-logs")?;
+    let run = TestRun::new("test-logs")?;
     let mut prepared = true;
     let nextest = std::thread::scope(|scope| {
-        if parts.contains(&Part::Cluster) {
-            scope.spawn(|| prepared = run.call("download or build Kubernetes", install_kubernetes));
+        if suites.contains(&Suite::Cluster) {
+            scope.spawn(|| {
+                prepared = run.check_fn("download or build Kubernetes", install_kubernetes)
+            });
         }
         Nextest::build(&run)
     })?;
     if let Some(nextest) = nextest.filter(|_| prepared) {
-        Tests {
+        SuiteRunner {
             run: &run,
             nextest,
-            parts: &parts,
+            suites: &suites,
         }
         .run()?;
     }
     if run.save_results()? && arguments.only.is_none() {
-        run.call("conformance rows", conformance::check_results);
+        run.check_fn("conformance rows", conformance::check_results);
     }
     run.finish()
 }
 
 fn install_kubernetes() -> Result<()> {
-    let place = ClusterPaths::from_environment()?;
-    e2e_cluster::up::build(&place, Versions::Current)?;
+    let paths = ClusterPaths::from_environment()?;
+    e2e_cluster::up::build(&paths, Versions::Current)?;
     if has_micromamba() && programs::is_root() {
-        Versions::Oldest.install(&place)?;
+        Versions::Oldest.install(&paths)?;
     }
     Ok(())
 }
@@ -136,8 +143,8 @@ fn has_micromamba() -> bool {
     processes::find_executable("micromamba").is_some()
 }
 
-/// Calls both functions at the same time.
-fn beside(
+/// Runs both functions concurrently and waits for both to finish.
+fn run_concurrently(
     first: impl FnOnce() -> Result<()> + Send,
     second: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
@@ -151,65 +158,78 @@ fn beside(
     })
 }
 
-struct Tests<'a> {
-    run: &'a Run,
+struct SuiteRunner<'a> {
+    run: &'a TestRun,
     nextest: Nextest<'a>,
-    parts: &'a [Part],
+    suites: &'a [Suite],
 }
 
-impl Tests<'_> {
+impl SuiteRunner<'_> {
     fn run(&self) -> Result<()> {
-        if self.wants(Part::Static) {
-            self.run.call("layers", layers::run);
-            self.run.call("conformance page", conformance::check_page);
-            // This rewrites files of the chart for a moment, so nothing may run beside it.
-            self.run.call("generated files", generate::check);
+        if self.is_selected(Suite::Static) {
+            self.run.check_fn("layers", layers::run);
+            self.run
+                .check_fn("conformance page", conformance::check_page);
+            // This check temporarily rewrites chart files, so nothing else may run at the same
+            // time.
+            self.run.check_fn("generated files", generate::check);
         }
-        if self.wants(Part::Cluster) && programs::is_root() {
-            self.run.call("images", || images::pack_all("dev"));
+        if self.is_selected(Suite::Cluster) && programs::is_root() {
+            self.run.check_fn("images", || images::pack_all("dev"));
         }
-        beside(
-            || self.computations(),
+        run_concurrently(
+            || self.run_background_checks(),
             || {
-                if self.wants(Part::Unit) {
-                    self.nextest.run(&Stage::new("unit tests", UNIT, 6))?;
+                if self.is_selected(Suite::Unit) {
+                    self.nextest
+                        .run(&Stage::new("unit tests", UNIT_FILTER, 6))?;
                 }
-                if self.wants(Part::Cluster) {
+                if self.is_selected(Suite::Cluster) {
                     self.cluster_and_lab_tests()?;
                 } else {
                     self.lab_tests()?;
                 }
-                if self.wants(Part::Lab) {
-                    self.nextest
-                        .run(&Stage::new("lab tests that measure", LAB_ALONE, 1))?;
+                if self.is_selected(Suite::Lab) {
+                    self.nextest.run(&Stage::new(
+                        "lab tests that measure",
+                        LAB_EXCLUSIVE_FILTER,
+                        1,
+                    ))?;
                 }
                 Ok(())
             },
         )
     }
 
-    fn wants(&self, part: Part) -> bool {
-        self.parts.contains(&part)
+    fn is_selected(&self, suite: Suite) -> bool {
+        self.suites.contains(&suite)
     }
 
     fn lab_tests(&self) -> Result<()> {
-        if self.wants(Part::Lab) {
-            self.nextest.run(&Stage::new("lab tests", LAB, 4))?;
+        if self.is_selected(Suite::Lab) {
+            self.nextest.run(&Stage::new("lab tests", LAB_FILTER, 4))?;
         }
         Ok(())
     }
 
     fn cluster_and_lab_tests(&self) -> Result<()> {
         self.on_cluster("plain", &[], |run| {
-            run(Stage::new("validation rules", VALIDATION_RULES, 1))?;
+            run(Stage::new("validation rules", CEL_RULES_FILTER, 1))?;
             run(Stage::new(
                 "cluster tests",
-                &format!("{CLUSTER} - ({EXCLUSIVE})"),
+                &format!("{CLUSTER_FILTER} - ({CLUSTER_EXCLUSIVE_FILTER})"),
                 4,
             ))?;
-            // The exclusive tests wait most of the time.
-            beside(
-                || run(Stage::new("exclusive cluster tests", EXCLUSIVE, 1)),
+            // The exclusive tests mostly wait, so run the lab and hardened cluster tests alongside
+            // them.
+            run_concurrently(
+                || {
+                    run(Stage::new(
+                        "exclusive cluster tests",
+                        CLUSTER_EXCLUSIVE_FILTER,
+                        1,
+                    ))
+                },
                 || {
                     self.lab_tests()
                         .and_then(|()| self.hardened_cluster_tests())
@@ -227,34 +247,42 @@ impl Tests<'_> {
         self.on_cluster("hardened", oldest.as_slice(), |run| {
             run(Stage::new(
                 "validation rules when hardened",
-                VALIDATION_RULES,
+                CEL_RULES_FILTER,
                 1,
             ))?;
-            run(Stage::new("cluster tests when hardened", EVERY_CLUSTER, 4))
+            run(Stage::new(
+                "cluster tests when hardened",
+                HARDENED_FILTER,
+                4,
+            ))
         })
     }
 
-    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster. The argument of
-    /// `tests` runs a stage on the cluster, or counts it as skipped if there is none.
+    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster.
+    ///
+    /// `tests` receives a callback that runs a stage on the cluster, or skips the stage if the
+    /// cluster could not be created.
     fn on_cluster(
         &self,
-        like: &str,
+        flavor: &str,
         options: &[&str],
         tests: impl FnOnce(&(dyn Fn(Stage) -> Result<()> + Sync)) -> Result<()>,
     ) -> Result<()> {
         if !programs::is_root() {
             return tests(&|stage| self.nextest.skip(&stage, "needs root for a cluster"));
         }
-        let own = Own::new(&format!("getvpn-tests-{like}"))?;
-        own.remove_after(self.run, || {
-            let up = own.xtask(&[&["up", "--like", like], options].concat());
-            let install = own.xtask(&["install", "--packed"]);
-            if self.run.check(&format!("create the {like} cluster"), &up)?
+        let temp_cluster = TempCluster::new(&format!("getvpn-tests-{flavor}"))?;
+        temp_cluster.remove_after(self.run, || {
+            let up = temp_cluster.xtask(&[&["up", "--like", flavor], options].concat());
+            let install = temp_cluster.xtask(&["install", "--packed"]);
+            if self
+                .run
+                .check_command(&format!("create the {flavor} cluster"), &up)?
                 && self
                     .run
-                    .check(&format!("install on the {like} cluster"), &install)?
+                    .check_command(&format!("install on the {flavor} cluster"), &install)?
             {
-                tests(&|stage| self.nextest.run(&own.connect(stage)?))
+                tests(&|stage| self.nextest.run(&temp_cluster.configure_stage(stage)?))
             } else {
                 tests(&|stage| self.nextest.skip(&stage, "the cluster did not start"))
             }
@@ -262,15 +290,17 @@ impl Tests<'_> {
     }
 
     /// Runs the checks whose results do not depend on how busy the machine is.
-    fn computations(&self) -> Result<()> {
+    fn run_background_checks(&self) -> Result<()> {
         let check = |name, command: &mut Command| {
-            self.run.check(name, &at_idle_priority(command)).map(drop)
+            self.run
+                .check_command(name, &at_idle_priority(command))
+                .map(drop)
         };
         let test = |name, filter| {
             self.nextest
                 .run(&Stage::new(name, filter, 2).at_idle_priority())
         };
-        if self.wants(Part::Static) {
+        if self.is_selected(Suite::Static) {
             check("format", cargo().args(["fmt", "--all", "--check"]))?;
             let lints = [
                 "clippy",
@@ -282,7 +312,7 @@ impl Tests<'_> {
                 "warnings",
             ];
             check("lints", cargo().args(lints))?;
-            check("kubectl plugin for Windows", &mut windows::check())?;
+            check("kubectl plugin for Windows", &mut windows::clippy_command())?;
             let doc = [
                 "doc",
                 "--workspace",
@@ -295,18 +325,18 @@ impl Tests<'_> {
                 cargo().args(doc).env("RUSTDOCFLAGS", "-D warnings"),
             )?;
             licences::check(self.run)?;
-            test("pages", PAGES)?;
+            test("pages", DOCS_FILTER)?;
         }
-        if self.wants(Part::Unit) {
+        if self.is_selected(Suite::Unit) {
             check(
                 "examples in the documentation",
                 cargo().args(["test", "--workspace", "--locked", "--doc"]),
             )?;
             check("instructions", workspace::xtask().arg("instructions"))?;
-            test("simulation", SIMULATION)?;
+            test("simulation", SIMULATION_FILTER)?;
         }
-        if self.wants(Part::Cluster) {
-            test("charts", CHART)?;
+        if self.is_selected(Suite::Cluster) {
+            test("charts", CHART_FILTER)?;
         }
         Ok(())
     }

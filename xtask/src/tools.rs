@@ -1,4 +1,5 @@
-//! Cargo plugins in pinned versions: from conda-forge if possible, otherwise built from source.
+//! Installs pinned versions of Cargo plugins from conda-forge, or builds them from source as a
+//! fallback.
 
 use std::path::PathBuf;
 
@@ -6,7 +7,7 @@ use anyhow::Result;
 use e2e_cluster::conda::Packages;
 use e2e_cluster::paths::ClusterPaths;
 
-use crate::programs::run_shown;
+use crate::programs::run_in_foreground;
 use crate::workspace::cargo;
 
 pub(crate) fn nextest() -> Result<PathBuf> {
@@ -18,11 +19,11 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
 }
 
 fn install(name: &str, version: &str) -> Result<PathBuf> {
-    let place = ClusterPaths::from_environment()?;
-    if let Some(directory) = Packages(&[&format!("{name}=={version}")]).install(&place)? {
+    let paths = ClusterPaths::from_environment()?;
+    if let Some(directory) = Packages(&[&format!("{name}=={version}")]).install(&paths)? {
         return Ok(directory.join(name));
     }
-    let root = place.cache.join(format!("{name}-{version}"));
+    let root = paths.cache.join(format!("{name}-{version}"));
     let program = root.join("bin").join(name);
     if !program.is_file() {
         println!("building {name} {version}, which takes some minutes");
@@ -38,11 +39,11 @@ fn install(name: &str, version: &str) -> Result<PathBuf> {
                 "--root",
             ])
             .arg(root);
-        // It runs for seconds, so its build time matters more than its speed.
+        // The tool runs for only seconds, so favour build time over runtime speed.
         command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
         command.env("CARGO_PROFILE_RELEASE_LTO", "off");
         command.env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "16");
-        run_shown(&mut command, &format!("{name} does not build"))?;
+        run_in_foreground(&mut command, &format!("failed to build {name}"))?;
     }
     Ok(program)
 }

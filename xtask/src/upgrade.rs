@@ -10,21 +10,21 @@ use e2e_cluster::files;
 use e2e_cluster::paths::ClusterPaths;
 
 use crate::architecture::Architecture;
-use crate::bill::SHIPPED_BINARIES;
-use crate::cluster::{self, Own};
+use crate::cluster::{self, TempCluster};
 use crate::nextest::{Nextest, Stage};
-use crate::stage::Run;
+use crate::sbom::SHIPPED_BINARIES;
+use crate::stage::TestRun;
 use crate::workspace::{self, cargo};
 use crate::{images, interrupt, release, root};
 
 /// Options of `cargo xtask test-upgrade`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only the release of this commit; all in `e2e/releases` by default
+    /// Test only the release at this commit; defaults to all releases in `e2e/releases`
     #[arg(long, value_name = "COMMIT")]
     release: Option<String>,
-    /// Directory with the files of `cargo xtask release` to upgrade to; a development build by
-    /// default
+    /// Directory with the `cargo xtask release` artifacts to upgrade to; defaults to a development
+    /// build
     #[arg(long, value_name = "DIRECTORY")]
     files: Option<PathBuf>,
     /// Also record the interfaces of each release in `e2e/releases`
@@ -33,7 +33,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    cluster::check()?;
+    cluster::check_prerequisites()?;
     let mut commits = Vec::new();
     for entry in fs::read_dir(root().join("e2e/releases"))? {
         let entry = entry?;
@@ -51,11 +51,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         !commits.is_empty(),
         "--release: e2e/releases has no such directory"
     );
-    interrupt::defer()?;
+    interrupt::install_handlers()?;
 
-    let run = Run::new("upgrade-logs")?;
-    let place = ClusterPaths::from_environment()?;
-    e2e_cluster::up::build(&place, Default::default())?;
+    let run = TestRun::new("upgrade-logs")?;
+    let paths = ClusterPaths::from_environment()?;
+    e2e_cluster::up::build(&paths, Default::default())?;
     let Some(nextest) = Nextest::build(&run)? else {
         return run.finish();
     };
@@ -67,46 +67,47 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         "--arch",
         Architecture::host()?.name(),
     ]);
-    if arguments.files.is_none() && !run.check("pack the new version", &pack)? {
+    if arguments.files.is_none() && !run.check_command("pack the new version", &pack)? {
         return run.finish();
     }
-    let new = std::path::absolute(arguments.files.clone().unwrap_or_else(release::directory))?;
-    let cache = place.cache.join("releases");
+    let new_artifacts =
+        std::path::absolute(arguments.files.clone().unwrap_or_else(release::output_dir))?;
+    let cache = paths.cache.join("releases");
     for commit in &commits {
         let release = Release {
             commit,
             cache: &cache,
         };
         if release.build(&run)? {
-            release.test(&run, &nextest, &new, arguments.record)?;
+            release.test_upgrade(&run, &nextest, &new_artifacts, arguments.record)?;
         }
     }
-    // Only the programs are worth keeping.
+    // Delete the shared target directory. Only the stripped binaries are needed for later runs.
     let _ = fs::remove_dir_all(cache.join("target"));
     run.finish()
 }
 
-/// A release, with its sources and programs in the cache.
+/// An earlier release, whose sources and binaries are cached.
 struct Release<'a> {
     commit: &'a str,
     cache: &'a Path,
 }
 
 impl Release<'_> {
-    fn sources(&self) -> PathBuf {
+    fn source_dir(&self) -> PathBuf {
         self.cache.join(self.commit).join("source")
     }
 
-    fn programs(&self) -> PathBuf {
+    fn bin_dir(&self) -> PathBuf {
         self.cache.join(self.commit).join("programs")
     }
 
-    /// Builds the programs unless they are in the cache.
-    fn build(&self, run: &Run) -> Result<bool> {
-        if self.programs().is_dir() {
+    /// Builds the release's binaries unless they are cached. Returns `false` if the build fails.
+    fn build(&self, run: &TestRun) -> Result<bool> {
+        if self.bin_dir().is_dir() {
             return Ok(true);
         }
-        let (commit, sources) = (self.commit, self.sources());
+        let (commit, sources) = (self.commit, self.source_dir());
         files::create_dir_all(&sources)?;
         let archive = sources.with_extension("tar");
         processes::run(
@@ -118,7 +119,8 @@ impl Release<'_> {
         .with_context(|| {
             format!("this clone lacks the commit {commit}: run `git fetch --unshallow`")
         })?;
-        // With the commit's times, cargo could take another release's build for this one's.
+        // Extract with fresh mtimes. With the commit's timestamps, cargo could treat another
+        // release's build output as up to date.
         let mut reader = tar::Archive::new(fs::File::open(&archive)?);
         reader.set_preserve_mtime(false);
         reader.unpack(&sources)?;
@@ -132,24 +134,31 @@ impl Release<'_> {
             .args(["build", "--locked", "--workspace", "--target-dir"])
             .arg(&target);
         build.args(SHIPPED_BINARIES.map(|name| format!("--bin={name}")));
-        if !run.check(&format!("build {commit}"), &build)? {
+        if !run.check_command(&format!("build {commit}"), &build)? {
             return Ok(false);
         }
-        let partial = self.programs().with_extension("part");
+        let partial = self.bin_dir().with_extension("part");
         images::strip(&SHIPPED_BINARIES, &target.join("debug"), &partial)?;
-        fs::rename(partial, self.programs())?;
+        fs::rename(partial, self.bin_dir())?;
         Ok(true)
     }
 
-    fn test(&self, run: &Run, nextest: &Nextest<'_>, new: &Path, record: bool) -> Result<()> {
+    fn test_upgrade(
+        &self,
+        run: &TestRun,
+        nextest: &Nextest<'_>,
+        new_artifacts: &Path,
+        record: bool,
+    ) -> Result<()> {
         let commit = self.commit;
-        let own = Own::new("getvpn-upgrade")?;
-        own.remove_after(run, || {
-            if !(run.check(
+        let temp_cluster = TempCluster::new("getvpn-upgrade")?;
+        temp_cluster.remove_after(run, || {
+            if !(run.check_command(
                 &format!("create a cluster for {commit}"),
-                &own.xtask(&["up"]),
-            )? && run.call(&format!("install {commit}"), || self.install(own.place())))
-            {
+                &temp_cluster.xtask(&["up"]),
+            )? && run.check_fn(&format!("install {commit}"), || {
+                self.install(temp_cluster.paths())
+            })) {
                 return Ok(());
             }
             if record {
@@ -159,48 +168,46 @@ impl Release<'_> {
                     3,
                 )
                 .env("GETVPN_RECORD", commit)
-                .env("GETVPN_RELEASE_SOURCES", self.sources())
-                .env("GETVPN_BIN_DIR", self.programs());
-                nextest.run(&own.connect(stage)?)?;
+                .env("GETVPN_RELEASE_SOURCES", self.source_dir())
+                .env("GETVPN_BIN_DIR", self.bin_dir());
+                nextest.run(&temp_cluster.configure_stage(stage)?)?;
             }
             let stage = Stage::new(
                 &format!("upgrade from {commit}"),
                 "binary_id(e2e::cluster) & test(/^upgrade::/)",
                 1,
             )
-            .env("GETVPN_UPGRADE_FILES", new)
-            .env("GETVPN_UPGRADE_VERSION", version_in(new)?)
+            .env("GETVPN_UPGRADE_FILES", new_artifacts)
+            .env("GETVPN_UPGRADE_VERSION", artifact_version(new_artifacts)?)
             .env("NEXTEST_SUCCESS_OUTPUT", "final");
-            nextest.run(&own.connect(stage)?)
+            nextest.run(&temp_cluster.configure_stage(stage)?)
         })
     }
 
-    /// Installs the release as its users did: its chart, and its images under the tag that the
-    /// chart names.
-    fn install(&self, place: &ClusterPaths) -> Result<()> {
-        let chart = self.sources().join("charts/getvpn");
-        let description = files::read_text(&chart.join("Chart.yaml"))?;
-        let tag = description
+    /// Installs the release as a user would, from its own chart with images tagged with the chart's
+    /// `appVersion`.
+    fn install(&self, paths: &ClusterPaths) -> Result<()> {
+        let chart = self.source_dir().join("charts/getvpn");
+        let chart_yaml = files::read_text(&chart.join("Chart.yaml"))?;
+        let tag = chart_yaml
             .lines()
             .find_map(|line| line.strip_prefix("appVersion: "));
         images::pack_tools()?;
-        images::pack_programs(
-            &self.programs(),
-            tag.context("the chart has no appVersion")?,
-        )?;
-        images::load_all(place)?;
+        images::pack_prebuilt(&self.bin_dir(), tag.context("the chart has no appVersion")?)?;
+        images::load_all(paths)?;
         // The first release has neither node agents nor `imagesOnNodes`.
         let has_agents = files::read_text(&chart.join("values.yaml"))?.contains("\nnodeAgent:");
         cluster::install_chart(
-            place,
+            paths,
             &chart,
             has_agents.then_some(e2e_cluster::CHART_VALUES),
         )
     }
 }
 
-/// Returns the version of the files of a release.
-fn version_in(directory: &Path) -> Result<String> {
+/// Returns the version of the release artifacts in `directory`, taken from the CRD chart's file
+/// name.
+fn artifact_version(directory: &Path) -> Result<String> {
     let names = fs::read_dir(directory)?
         .flatten()
         .map(|entry| entry.file_name());

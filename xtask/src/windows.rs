@@ -1,4 +1,4 @@
-//! The kubectl plugin for Windows. Everything else is for Linux.
+//! Cross-compiles the kubectl plugin for Windows. All other binaries are Linux-only.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,33 +9,36 @@ use processes::find_executable;
 use crate::architecture::missing_std_hint;
 use crate::workspace::{self, cargo};
 
-/// The plugin's program.
-pub(crate) const PLUGIN: &str = "kubectl-getvpn";
+/// Name of the kubectl plugin binary.
+pub(crate) const PLUGIN_BINARY: &str = "kubectl-getvpn";
 /// The Rust target for Windows on x86-64.
 pub(crate) const TARGET: &str = "x86_64-pc-windows-gnu";
-/// The C compiler that builds and links for Windows.
+/// C cross-compiler and linker for Windows.
 const COMPILER: &str = "x86_64-w64-mingw32-gcc";
-/// Tells `aws-lc-sys` to take the assembled files that it comes with, instead of an assembler.
-const ASSEMBLED: (&str, &str) = ("AWS_LC_SYS_PREBUILT_NASM", "1");
+/// Environment variable that makes `aws-lc-sys` use its prebuilt NASM objects, so that no assembler
+/// is needed.
+const PREBUILT_NASM_ENV: (&str, &str) = ("AWS_LC_SYS_PREBUILT_NASM", "1");
 
-/// Checks the plugin for Windows, which has least in common with Linux: what is for Linux alone
-/// fails here. A check makes no machine code and links nothing, so `true` stands for the C compiler
-/// and the archiver.
-pub(crate) fn check() -> Command {
+/// Returns a clippy command that checks the plugin for the Windows target, to catch Linux-only
+/// code.
+///
+/// Clippy generates no machine code and links nothing, so `true` replaces the C compiler and the
+/// archiver.
+pub(crate) fn clippy_command() -> Command {
     let mut command = cargo();
-    // All of the workspace, of which this is one program: so build scripts and compiler plug-ins
-    // are those of the lints.
-    command.args(["clippy", "--workspace", "--locked", "--bin", PLUGIN]);
+    // Select the whole workspace to reuse the build scripts and proc macros compiled by the main
+    // clippy run.
+    command.args(["clippy", "--workspace", "--locked", "--bin", PLUGIN_BINARY]);
     command.args(["--target", TARGET, "--", "-D", "warnings"]);
     for tool in ["CC", "AR"] {
         command.env(format!("{tool}_{}", TARGET.replace('-', "_")), "true");
     }
-    command.env(ASSEMBLED.0, ASSEMBLED.1);
+    command.env(PREBUILT_NASM_ENV.0, PREBUILT_NASM_ENV.1);
     command
 }
 
-/// What this machine lacks to build it, with the remedy; nothing when it can.
-pub(crate) fn missing() -> Result<Vec<String>> {
+/// Lists the tools that the host lacks to build for Windows, each with its install command.
+pub(crate) fn missing_tools() -> Result<Vec<String>> {
     let mut missing = Vec::from_iter(missing_std_hint(TARGET)?);
     if find_executable(COMPILER).is_none() {
         missing.push("a C compiler: `apt-get install gcc-mingw-w64-x86-64-win32`".to_owned());
@@ -43,9 +46,10 @@ pub(crate) fn missing() -> Result<Vec<String>> {
     Ok(missing)
 }
 
-/// Builds it, and says where it is.
+/// Builds the plugin for Windows and returns the path of the executable.
 pub(crate) fn build(profile: &str) -> Result<PathBuf> {
-    let selected = format!("--bin={PLUGIN}");
-    let programs = workspace::build_static(profile, TARGET, &[&selected], &[], &[ASSEMBLED])?;
-    Ok(programs.join(Path::new(PLUGIN).with_extension("exe")))
+    let selected = format!("--bin={PLUGIN_BINARY}");
+    let bin_dir =
+        workspace::build_static(profile, TARGET, &[&selected], &[], &[PREBUILT_NASM_ENV])?;
+    Ok(bin_dir.join(Path::new(PLUGIN_BINARY).with_extension("exe")))
 }

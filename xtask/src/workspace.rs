@@ -1,8 +1,7 @@
-//! Builds and tests the workspace as one: every command here selects all of its crates.
+//! Cargo commands that always select the whole workspace.
 //!
-//! What features a dependency has is what the selected crates ask for together. Commands that
-//! select one crate or another would build kube, k8s-openapi and what they need once for each
-//! selection, which costs minutes.
+//! Cargo unifies dependency features across the selected crates. Selecting individual crates would
+//! rebuild kube, k8s-openapi and their dependencies for each selection, which takes minutes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,21 +9,21 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::architecture::Architecture;
-use crate::debian::System;
+use crate::debian::Sysroot;
 use crate::{programs, revision, root, target_directory};
 
-/// What the compiler is told for every program that somebody will use.
-const FOR_USE: &str = "-C target-feature=+crt-static -C debug-assertions=off";
+/// Compiler flags for all production binaries.
+const PRODUCTION_RUSTFLAGS: &str = "-C target-feature=+crt-static -C debug-assertions=off";
 
-/// Cargo in this workspace.
+/// Returns a cargo command that runs in the workspace root.
 pub(crate) fn cargo() -> Command {
-    outside_of_cargo(Command::new(env!("CARGO")))
+    without_cargo_env(Command::new(env!("CARGO")))
 }
 
-/// Runs a command in the workspace, without the variables that `cargo run` set for this program.
-/// Build scripts of dependencies watch them, and would be built again with all that depends on
-/// them.
-pub(crate) fn outside_of_cargo(mut command: Command) -> Command {
+/// Sets `command` to run in the workspace root, without the environment variables that `cargo run`
+/// set for xtask. Dependencies' build scripts track those variables, so inheriting them would
+/// trigger rebuilds.
+pub(crate) fn without_cargo_env(mut command: Command) -> Command {
     command.current_dir(root());
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
@@ -35,82 +34,92 @@ pub(crate) fn outside_of_cargo(mut command: Command) -> Command {
     command
 }
 
-/// Builds programs and examples for development, with the features that the tests build with.
+/// Builds binaries and examples with the dev profile and the same features as the tests.
 pub(crate) fn build() -> Result<()> {
-    programs::run_shown(&mut builder(), "the workspace does not build")
+    programs::run_in_foreground(&mut build_command(), "failed to build the workspace")
 }
 
-/// The command of [`build`].
-pub(crate) fn builder() -> Command {
+/// Returns the cargo command that [`build`] runs.
+pub(crate) fn build_command() -> Command {
     let mut command = cargo();
     command.args(["build", "--workspace", "--bins", "--examples"]);
     command.arg("--locked");
     command
 }
 
-/// Returns the variables that give the programs their version and commit.
+/// Returns the environment variables that embed the version and commit in the binaries.
 pub(crate) fn version_variables() -> [(&'static str, String); 2] {
     [
         ("GETVPN_VERSION", revision::version().to_owned()),
-        ("GETVPN_COMMIT", revision::short().unwrap_or_default()),
+        (
+            "GETVPN_COMMIT",
+            revision::short_commit().unwrap_or_default(),
+        ),
     ]
 }
 
-/// Returns this program as a command that does not start cargo, and so does not wait for a build.
+/// Returns a command that runs the xtask binary directly, so that it does not wait for cargo's
+/// build lock.
 pub(crate) fn xtask() -> Command {
-    let mut command = Command::new(development_directory().join("xtask"));
+    let mut command = Command::new(dev_bin_dir().join("xtask"));
     command.current_dir(root());
     command
 }
 
-/// Builds what the demo runs, for development, and says where it is. The optimised programs would
-/// take three times as long.
+/// Builds the demo's binaries and returns their directory. Uses the dev profile, because an
+/// optimised build takes three times as long.
 pub(crate) fn build_for_demo() -> Result<PathBuf> {
     println!(
-        "building the demo's programs; from nothing that takes some minutes on two cores\n\
-         They are for this machine and for trying things out: `cargo xtask build` makes the ones to use elsewhere."
+        "building the demo binaries; a clean build takes several minutes on two cores\n\
+         These are development builds for this machine. Use `cargo xtask build` for production \
+         binaries."
     );
     let names = ["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"];
     let mut command = cargo();
     command.args(["build", "--workspace", "--locked"]);
     command.args(names.map(|name| format!("--bin={name}")));
-    programs::run_shown(&mut command, "the programs do not build")?;
-    Ok(development_directory())
+    programs::run_in_foreground(&mut command, "failed to build the demo binaries")?;
+    Ok(dev_bin_dir())
 }
 
-/// Where programs built for development are.
-pub(crate) fn development_directory() -> PathBuf {
+/// Returns the directory of the dev profile binaries.
+pub(crate) fn dev_bin_dir() -> PathBuf {
     target_directory().join("debug")
 }
 
-/// Where the programs that were last built for use are, whatever the machine and the profile.
-pub(crate) fn program_directory() -> PathBuf {
+/// Returns `target/programs`, a symlink to the latest production binaries regardless of target and
+/// profile.
+pub(crate) fn production_bin_dir() -> PathBuf {
     target_directory().join("programs")
 }
 
-/// Builds all programs for use on this machine, and says where they are: [`program_directory`].
+/// Builds all production binaries for the host and returns [`production_bin_dir`].
 ///
-/// They are static. So one build serves this machine, images with nothing beside the program, and
-/// hosts with an older C library.
-pub(crate) fn build_for_use(profile: &str) -> Result<PathBuf> {
-    let built = build_static(profile, &host()?, &["--bins"], &[], &[])?;
-    let programs = program_directory();
-    link(&built, &programs)?;
-    Ok(programs)
+/// The binaries are statically linked, so the same build runs on this host, in minimal images and
+/// on hosts with an older libc.
+pub(crate) fn build_production(profile: &str) -> Result<PathBuf> {
+    let built = build_static(profile, &host_target()?, &["--bins"], &[], &[])?;
+    let bin_dir = production_bin_dir();
+    update_symlink(&built, &bin_dir)?;
+    Ok(bin_dir)
 }
 
-/// Builds these programs for use on machines of an architecture, and says where they are.
-pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Result<PathBuf> {
-    let architecture = system.architecture;
+/// Builds the production binaries in `names` for the architecture of `sysroot` and returns their
+/// directory.
+pub(crate) fn build_for_sysroot(
+    profile: &str,
+    names: &[&str],
+    sysroot: &Sysroot,
+) -> Result<PathBuf> {
+    let architecture = sysroot.architecture;
     let target = architecture.target();
     let selected: Vec<String> = names.iter().map(|name| format!("--bin={name}")).collect();
     let selected: Vec<&str> = selected.iter().map(String::as_str).collect();
     if architecture == Architecture::host()? {
         return build_static(profile, target, &selected, &[], &[]);
     }
-    // The compiler's own C library for other machines gets no corrections; that of the architecture
-    // does.
-    let libraries = system.library_directory();
+    // Link against the sysroot's libc, because the cross-compiler's own copy receives no fixes.
+    let libraries = sysroot.library_directory();
     let libraries = libraries.display();
     let flags = [
         format!("-C linker={}", architecture.cross_compiler()),
@@ -120,8 +129,8 @@ pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Resul
     build_static(profile, target, &selected, &flags, &[])
 }
 
-/// Builds for use with more flags for the compiler and more environment, and says where the
-/// programs are.
+/// Builds static production binaries with extra rustc flags and environment variables, and returns
+/// their directory.
 pub(crate) fn build_static(
     profile: &str,
     target: &str,
@@ -130,42 +139,46 @@ pub(crate) fn build_static(
     environment: &[(&str, &str)],
 ) -> Result<PathBuf> {
     println!(
-        "building the programs for {target} ({profile}); from nothing that takes a quarter of an hour on two cores"
+        "building the binaries for {target} ({profile}); a clean build takes about 15 minutes on two cores"
     );
     let mut command = cargo();
     command
-        // A static program cannot be asked for without a target: compiler plug-ins would be static
-        // too, which they cannot be.
+        // Pass `--target` explicitly. Otherwise `crt-static` would also apply to proc macros, which
+        // must be dynamic libraries.
         .args(["build", "--locked", "--profile", profile])
         .args(["--target", target])
         .args(["--workspace", "--exclude", "xtask"])
         .args(selected)
-        // Since release 2.34 glibc has the ways to DNS and /etc/hosts in itself, so that a static
-        // program resolves names without any file of the system; a test of the cluster does it.
-        // With debug assertions `gikev2` keeps the keys of an IKE SA for dissectors. No profile and
-        // no variable may bring that into a program that somebody uses: of two such flags the later
-        // one, this, holds.
-        .env("RUSTFLAGS", format!("{FOR_USE} {}", flags.join(" ")).trim())
+        // Static binaries can resolve names without NSS modules, because glibc has had the DNS and
+        // `/etc/hosts` backends built in since 2.34. A cluster test verifies this.
+        //
+        // With debug assertions, `gikev2` retains IKE SA keys for packet dissectors. `RUSTFLAGS`
+        // comes last on rustc's command line, so no profile or environment variable can enable that
+        // in a production binary.
+        .env(
+            "RUSTFLAGS",
+            format!("{PRODUCTION_RUSTFLAGS} {}", flags.join(" ")).trim(),
+        )
         .envs(version_variables())
         .envs(environment.iter().copied());
-    programs::run_shown(&mut command, "the programs do not build")?;
+    programs::run_in_foreground(&mut command, "failed to build the binaries")?;
     let directory = if profile == "dev" { "debug" } else { profile };
     Ok(target_directory().join(target).join(directory))
 }
 
-/// Makes `name` lead to `directory`, wherever it led before.
-fn link(directory: &Path, name: &Path) -> Result<()> {
+/// Points the symlink `name` at `directory`, replacing any existing link.
+fn update_symlink(directory: &Path, name: &Path) -> Result<()> {
     let to = std::path::absolute(directory)?;
     if std::fs::read_link(name).is_ok_and(|before| before == to) {
         return Ok(());
     }
     let _ = std::fs::remove_file(name);
     std::os::unix::fs::symlink(&to, name)
-        .with_context(|| format!("cannot make the link {}", name.display()))
+        .with_context(|| format!("cannot create symlink {}", name.display()))
 }
 
-/// The target of this machine, with the C library that the toolchain uses.
-fn host() -> Result<String> {
+/// Returns the toolchain's host target triple.
+fn host_target() -> Result<String> {
     let output = Command::new("rustc")
         .current_dir(root())
         .args(["--version", "--verbose"])
@@ -174,5 +187,5 @@ fn host() -> Result<String> {
     String::from_utf8_lossy(&output.stdout)
         .lines()
         .find_map(|line| line.strip_prefix("host: ").map(str::to_owned))
-        .context("rustc does not say what machine this is")
+        .context("`rustc --version --verbose` printed no host target")
 }

@@ -1,4 +1,4 @@
-//! Our images and the chart on the cluster, and the quickstart on top.
+//! Installs the getvpn images and chart on the test cluster, and runs the quickstart.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,55 +9,62 @@ use e2e_cluster::paths::ClusterPaths;
 
 use crate::{images, root, workspace};
 
-/// Namespace and release of the operator, as the documentation of the chart names them.
-const SYSTEM: &str = "getvpn-system";
-const RELEASE: &str = "getvpn";
+/// Namespace of the operator. The namespace and release name match the chart's documentation.
+const SYSTEM_NAMESPACE: &str = "getvpn-system";
+const RELEASE_NAME: &str = "getvpn";
 
-/// Loads the packed images into the nodes and installs the chart, or upgrades to them.
-pub(super) fn install(place: &ClusterPaths) -> Result<()> {
-    images::load_all(place)?;
-    let operator = ["-n", SYSTEM, "get", "deployment", "getvpn-operator"];
-    let installed = processes::run(kubectl::kubectl(place)?.args(operator)).is_ok();
+/// Loads the built images into the nodes and installs or upgrades the chart.
+pub(super) fn install(paths: &ClusterPaths) -> Result<()> {
+    images::load_all(paths)?;
+    let operator = [
+        "-n",
+        SYSTEM_NAMESPACE,
+        "get",
+        "deployment",
+        "getvpn-operator",
+    ];
+    let installed = processes::run(kubectl::kubectl(paths)?.args(operator)).is_ok();
     install_chart(
-        place,
+        paths,
         &root().join("charts/getvpn"),
         Some(e2e_cluster::CHART_VALUES),
     )?;
     if installed {
-        // The tag of an image made here does not change with its content.
-        let parts = ["deploy/getvpn-operator", "ds/getvpn-node-agent"];
-        for (action, more) in [("restart", None), ("status", Some("--timeout=600s"))] {
-            for part in parts {
-                let rollout = ["-n", SYSTEM, "rollout", action, part];
-                let rollout = rollout.into_iter().chain(more);
-                call(kubectl::kubectl(place)?.args(rollout))?;
+        // Locally built images keep the same tag, so restart the workloads to pick up the new
+        // content.
+        let workloads = ["deploy/getvpn-operator", "ds/getvpn-node-agent"];
+        for (action, extra_arg) in [("restart", None), ("status", Some("--timeout=600s"))] {
+            for workload in workloads {
+                let rollout = ["-n", SYSTEM_NAMESPACE, "rollout", action, workload];
+                let rollout = rollout.into_iter().chain(extra_arg);
+                run_command(kubectl::kubectl(paths)?.args(rollout))?;
             }
         }
     }
-    println!("getvpn is installed: its operator runs in the namespace {SYSTEM}");
+    println!("getvpn is installed: its operator runs in the namespace {SYSTEM_NAMESPACE}");
     Ok(())
 }
 
-/// Installs or upgrades a chart, with the values of one `--set`.
+/// Installs or upgrades `chart`, passing `values` as one `--set` argument.
 pub(crate) fn install_chart(
-    place: &ClusterPaths,
+    paths: &ClusterPaths,
     chart: &Path,
     values: Option<&str>,
 ) -> Result<()> {
-    // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not
-    // run.
+    // Label the namespace `privileged`, because node agents cannot run under a default Pod Security
+    // level of `restricted`.
     let namespace = format!(
-        "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
+        "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM_NAMESPACE}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
     );
     processes::run_with_input(
-        kubectl::kubectl(place)?.args(["apply", "--server-side", "-f", "-"]),
+        kubectl::kubectl(paths)?.args(["apply", "--server-side", "-f", "-"]),
         &namespace,
     )?;
     println!("installing the chart");
-    let mut helm = Command::new(kubectl::helm_path(place)?);
-    helm.arg("--kubeconfig").arg(place.kubeconfig());
-    helm.args(["upgrade", "--install", RELEASE]).arg(chart);
-    helm.args(["--namespace", SYSTEM, "--create-namespace"]);
+    let mut helm = Command::new(kubectl::helm_path(paths)?);
+    helm.arg("--kubeconfig").arg(paths.kubeconfig());
+    helm.args(["upgrade", "--install", RELEASE_NAME]).arg(chart);
+    helm.args(["--namespace", SYSTEM_NAMESPACE, "--create-namespace"]);
     helm.args(values.iter().flat_map(|values| ["--set", values]));
     helm.args(["--wait", "--timeout", "600s"]);
     processes::run(&mut helm)?;
@@ -66,16 +73,16 @@ pub(crate) fn install_chart(
 
 /// Applies the quickstart and shows what its traffic looks like on the nodes' bridges.
 pub(super) fn quickstart(profile: &str) -> Result<()> {
-    // It was built with the programs of the images.
-    let programs = if profile == "dev" {
-        workspace::development_directory()
+    // `getvpn-quickstart` was built with the same profile as the binaries in the images.
+    let bin_dir = if profile == "dev" {
+        workspace::dev_bin_dir()
     } else {
-        workspace::program_directory()
+        workspace::production_bin_dir()
     };
-    call(&mut Command::new(programs.join("getvpn-quickstart")))
+    run_command(&mut Command::new(bin_dir.join("getvpn-quickstart")))
 }
 
-fn call(command: &mut Command) -> Result<()> {
+fn run_command(command: &mut Command) -> Result<()> {
     let failure = format!("{} failed: see above", command.get_program().display());
-    crate::programs::run_shown(command, &failure)
+    crate::programs::run_in_foreground(command, &failure)
 }

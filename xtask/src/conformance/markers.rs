@@ -1,4 +1,4 @@
-//! Reads from the sources which rows a test shows, and why it is ignored.
+//! Scans Rust sources for conformance markers and `#[ignore]` reasons.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,35 +9,35 @@ use anyhow::{Context, Result, bail};
 use crate::root;
 
 const MARKERS: [&str; 2] = ["// GET VPN rows ", "// GET VPN row "];
-/// Folders without tests of ours.
-const PASSED_OVER: [&str; 3] = ["target", ".git", "docs"];
+/// Directories that contain no tests and are not scanned.
+const SKIPPED_DIRS: [&str; 3] = ["target", ".git", "docs"];
 
-/// A test and the rows it shows.
-pub(crate) struct Test {
-    /// File below the root.
+/// A test and the conformance rows that it covers.
+pub(crate) struct MarkedTest {
+    /// Source file, relative to the workspace root.
     pub(super) file: String,
-    /// Name of the function.
+    /// Name of the test function.
     pub(super) name: String,
     pub(super) rows: Vec<u16>,
 }
 
-impl Test {
-    pub(super) fn place(&self) -> String {
+impl MarkedTest {
+    pub(super) fn location(&self) -> String {
         format!("{} :: {}", self.file, self.name)
     }
 }
 
-/// All tests with a marker, by file and place in it.
-pub(super) fn find() -> Result<Vec<Test>> {
+/// Returns all tests with a conformance marker, ordered by file and line.
+pub(super) fn find_marked_tests() -> Result<Vec<MarkedTest>> {
     let mut files = Vec::new();
-    collect(root(), &mut files)?;
+    collect_rust_files(root(), &mut files)?;
     files.sort();
     let mut tests = Vec::new();
     for file in files {
         let text = fs::read_to_string(root().join(&file))
             .with_context(|| format!("cannot read {file}"))?;
         if MARKERS.iter().any(|marker| text.contains(marker)) {
-            tests.extend(in_source(&file, &text)?);
+            tests.extend(parse_markers(&file, &text)?);
         }
     }
     Ok(tests)
@@ -46,7 +46,7 @@ pub(super) fn find() -> Result<Vec<Test>> {
 /// Returns the reason of every `#[ignore]`, by function name.
 pub(crate) fn ignore_reasons() -> Result<BTreeMap<String, String>> {
     let mut files = Vec::new();
-    collect(root(), &mut files)?;
+    collect_rust_files(root(), &mut files)?;
     let mut reasons = BTreeMap::new();
     for file in files {
         let text = fs::read_to_string(root().join(&file))?;
@@ -54,7 +54,7 @@ pub(crate) fn ignore_reasons() -> Result<BTreeMap<String, String>> {
         for line in text.lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("#[ignore = \"") {
                 reason = rest.strip_suffix("\"]");
-            } else if let Some(name) = function(line) {
+            } else if let Some(name) = parse_fn_name(line) {
                 reasons.extend(
                     reason
                         .take()
@@ -66,48 +66,53 @@ pub(crate) fn ignore_reasons() -> Result<BTreeMap<String, String>> {
     Ok(reasons)
 }
 
-fn collect(directory: &Path, files: &mut Vec<String>) -> Result<()> {
+fn collect_rust_files(directory: &Path, files: &mut Vec<String>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
         let path = entry.path();
         if entry.file_type()?.is_dir() {
-            if !PASSED_OVER.contains(&name.as_ref()) {
-                collect(&path, files)?;
+            if !SKIPPED_DIRS.contains(&name.as_ref()) {
+                collect_rust_files(&path, files)?;
             }
         } else if name.ends_with(".rs") && !path.starts_with(root().join("xtask/src/conformance")) {
-            let below = path.strip_prefix(root())?;
-            files.push(below.to_string_lossy().into_owned());
+            let relative = path.strip_prefix(root())?;
+            files.push(relative.to_string_lossy().into_owned());
         }
     }
     Ok(())
 }
 
-/// A marker belongs to the next function, which must be a test.
-fn in_source(file: &str, text: &str) -> Result<Vec<Test>> {
+/// Parses the conformance markers in one source file. A marker applies to the next function, which
+/// must be a test.
+fn parse_markers(file: &str, text: &str) -> Result<Vec<MarkedTest>> {
     let mut tests = Vec::new();
     let mut rows = Vec::new();
     let mut is_test = false;
     for (index, line) in text.lines().map(str::trim).enumerate() {
-        let place = || format!("{file}:{}", index.saturating_add(1));
+        let location = || format!("{file}:{}", index.saturating_add(1));
         if let Some(found) = MARKERS.iter().find_map(|marker| line.strip_prefix(marker)) {
-            let found = numbers(found)
-                .with_context(|| format!("{}: `{found}` is no list of rows", place()))?;
+            let found = parse_row_numbers(found).with_context(|| {
+                format!(
+                    "{}: `{found}` is not a valid list of row numbers",
+                    location()
+                )
+            })?;
             rows.extend(found);
         } else if line.starts_with("#[") {
             is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-        } else if let Some(name) = function(line) {
+        } else if let Some(name) = parse_fn_name(line) {
             if !rows.is_empty() {
                 if !is_test {
                     bail!(
-                        "{}: rows are claimed for `{name}`, which is no test",
-                        place()
+                        "{}: conformance marker on `{name}`, which is not a test",
+                        location()
                     );
                 }
                 rows.sort_unstable();
                 rows.dedup();
-                tests.push(Test {
+                tests.push(MarkedTest {
                     file: file.to_owned(),
                     name: name.to_owned(),
                     rows: std::mem::take(&mut rows),
@@ -116,7 +121,10 @@ fn in_source(file: &str, text: &str) -> Result<Vec<Test>> {
             is_test = false;
         } else if !line.is_empty() && !line.starts_with("//") {
             if !rows.is_empty() {
-                bail!("{}: rows are claimed, and no test follows", place());
+                bail!(
+                    "{}: conformance marker is not followed by a test",
+                    location()
+                );
             }
             is_test = false;
         }
@@ -124,13 +132,13 @@ fn in_source(file: &str, text: &str) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-fn function(line: &str) -> Option<&str> {
+fn parse_fn_name(line: &str) -> Option<&str> {
     let rest = line.strip_prefix("async ").unwrap_or(line);
     Some(rest.strip_prefix("fn ")?.split_once('(')?.0)
 }
 
-/// `12, 14-16` or `12 and 14 to 16`.
-pub(super) fn numbers(text: &str) -> Option<Vec<u16>> {
+/// Parses a list of row numbers such as `12, 14-16` or `12 and 14 to 16`.
+pub(super) fn parse_row_numbers(text: &str) -> Option<Vec<u16>> {
     let text = text
         .trim()
         .trim_end_matches('.')
@@ -154,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_belongs_to_the_test_below_it() {
+    fn marker_applies_to_next_test() {
         let source = "// GET VPN rows 1, 3-4\n#[test]\nfn a_name() {\n}\n#[tokio::test(flavor = \"x\")]\n// GET VPN row 9\nasync fn other() {}\n";
-        let tests = in_source("x.rs", source).expect("well formed");
+        let tests = parse_markers("x.rs", source).expect("well formed");
         let found: Vec<_> = tests
             .iter()
             .map(|test| (test.name.as_str(), test.rows.clone()))
@@ -165,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn a_helper_cannot_claim_rows() {
-        assert!(in_source("x.rs", "// GET VPN row 1\nfn helper() {}\n").is_err());
-        assert!(in_source("x.rs", "// GET VPN row 1\nlet x = 1;\n").is_err());
-        assert!(in_source("x.rs", "// GET VPN row one\n#[test]\nfn a() {}\n").is_err());
+    fn rejects_misplaced_or_malformed_marker() {
+        assert!(parse_markers("x.rs", "// GET VPN row 1\nfn helper() {}\n").is_err());
+        assert!(parse_markers("x.rs", "// GET VPN row 1\nlet x = 1;\n").is_err());
+        assert!(parse_markers("x.rs", "// GET VPN row one\n#[test]\nfn a() {}\n").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What became of each test in the last run of `cargo xtask test`.
+//! Stores the outcome of each test in the last run of `cargo xtask test`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use e2e_cluster::files;
 
-use super::markers::Test;
+use super::markers::MarkedTest;
 use crate::target_directory;
 
-fn file() -> PathBuf {
+fn results_path() -> PathBuf {
     target_directory().join("test-results.tsv")
 }
 
-/// The outcome of a test, from the best to the worst.
+/// Outcome of a test, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Outcome {
     Passed,
@@ -39,13 +39,13 @@ pub(crate) fn function_name(test: &str) -> &str {
     test.rsplit([':', '$']).next().unwrap_or(test)
 }
 
-/// Outcomes by function name.
+/// Test outcomes, keyed by function name.
 #[derive(Debug, Default)]
-pub(crate) struct Results(BTreeMap<String, Outcome>);
+pub(crate) struct TestResults(BTreeMap<String, Outcome>);
 
-impl Results {
-    /// Adds an outcome. Of several with the same function name, the worst counts.
-    pub(crate) fn add(&mut self, test: &str, outcome: Outcome) {
+impl TestResults {
+    /// Records an outcome. If several tests share a function name, the worst outcome is kept.
+    pub(crate) fn record(&mut self, test: &str, outcome: Outcome) {
         let known = self
             .0
             .entry(function_name(test).to_owned())
@@ -53,32 +53,33 @@ impl Results {
         *known = outcome.max(*known);
     }
 
-    /// Writes the results, and keeps those of other parts from earlier runs.
+    /// Merges these results into the results file, keeping earlier outcomes of tests that did not
+    /// run this time.
     pub(crate) fn save(&self) -> Result<()> {
         let mut all = read().unwrap_or_default().0;
         all.extend(self.0.clone());
         let lines = all
             .iter()
             .map(|(name, outcome)| format!("{name}\t{}\n", outcome.name()));
-        files::write(&file(), String::from_iter(lines))
+        files::write(&results_path(), String::from_iter(lines))
     }
 
     /// Returns the tests that did not pass, each with its outcome.
-    pub(super) fn unproven(&self, tests: &[Test]) -> Vec<String> {
-        let unproven = |test: &Test| match self.0.get(&test.name) {
+    pub(super) fn list_not_passed(&self, tests: &[MarkedTest]) -> Vec<String> {
+        let describe = |test: &MarkedTest| match self.0.get(&test.name) {
             Some(Outcome::Passed) => None,
-            Some(outcome) => Some(format!("{}: {}", test.place(), outcome.name())),
-            None => Some(format!("{}: did not run", test.place())),
+            Some(outcome) => Some(format!("{}: {}", test.location(), outcome.name())),
+            None => Some(format!("{}: did not run", test.location())),
         };
-        tests.iter().filter_map(unproven).collect()
+        tests.iter().filter_map(describe).collect()
     }
 }
 
-pub(super) fn read() -> Result<Results> {
-    let text = fs::read_to_string(file()).with_context(|| {
+pub(super) fn read() -> Result<TestResults> {
+    let text = fs::read_to_string(results_path()).with_context(|| {
         format!(
-            "cannot read {}: run `cargo xtask test` first, or ask --without-results",
-            file().display()
+            "cannot read {}: run `cargo xtask test` first, or pass --without-results",
+            results_path().display()
         )
     })?;
     let parse = |line: &str| {
@@ -86,7 +87,7 @@ pub(super) fn read() -> Result<Results> {
         let outcome = Outcome::ALL.into_iter().find(|it| it.name() == word)?;
         Some((name.to_owned(), outcome))
     };
-    Ok(Results(text.lines().filter_map(parse).collect()))
+    Ok(TestResults(text.lines().filter_map(parse).collect()))
 }
 
 #[cfg(test)]
@@ -94,8 +95,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_was_skipped_or_failed_once_proves_no_row() {
-        let mut results = Results::default();
+    fn reports_failed_skipped_and_missing_tests() {
+        let mut results = TestResults::default();
         for (test, outcome) in [
             ("crate::all$a::same", Outcome::Passed),
             ("crate::all$b::same", Outcome::Failed),
@@ -103,15 +104,15 @@ mod tests {
             ("crate::all$skipped", Outcome::Skipped),
             ("crate::all$passed", Outcome::Passed),
         ] {
-            results.add(test, outcome);
+            results.record(test, outcome);
         }
-        let tests = ["same", "skipped", "passed", "other"].map(|name| Test {
+        let tests = ["same", "skipped", "passed", "other"].map(|name| MarkedTest {
             file: "x.rs".to_owned(),
             name: name.to_owned(),
             rows: vec![1],
         });
         assert_eq!(
-            results.unproven(&tests),
+            results.list_not_passed(&tests),
             [
                 "x.rs :: same: failed",
                 "x.rs :: skipped: skipped",

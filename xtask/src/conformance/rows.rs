@@ -1,4 +1,4 @@
-//! The numbered behaviours, and the reasons of those that no test shows.
+//! Reads the numbered GET VPN behaviours and the exceptions for untestable rows.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,31 +7,31 @@ use anyhow::{Context, Result, bail};
 
 use crate::root;
 
-const ROWS: &str = "docs/reference/get-vpn.tsv";
-const EXCEPTIONS: &str = "docs/reference/get-vpn-exceptions.tsv";
+const ROWS_PATH: &str = "docs/reference/get-vpn.tsv";
+const EXCEPTIONS_PATH: &str = "docs/reference/get-vpn-exceptions.tsv";
 
 pub(super) struct Row {
     pub(super) number: u16,
     pub(super) section: String,
     pub(super) item: String,
     pub(super) check: String,
-    /// Other rows whose tests show this one, for rows that only point there.
-    pub(super) see: Vec<u16>,
+    /// Row numbers referenced by a "See N" check. Their tests also cover this row.
+    pub(super) referenced_rows: Vec<u16>,
 }
 
 pub(super) fn read() -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for (expected, cells) in (1..).zip(lines(ROWS)?) {
+    for (expected, cells) in (1..).zip(read_tsv(ROWS_PATH)?) {
         let [number, section, item, check] = match <[String; 4]>::try_from(cells) {
             Ok(cells) => cells,
-            Err(other) => bail!("{ROWS}: four cells expected, found {other:?}"),
+            Err(other) => bail!("{ROWS_PATH}: four cells expected, found {other:?}"),
         };
-        let number = parse(ROWS, &number)?;
+        let number = parse_row_number(ROWS_PATH, &number)?;
         if number != expected {
-            bail!("{ROWS}: row {number} stands where {expected} belongs");
+            bail!("{ROWS_PATH}: expected row {expected}, found row {number}");
         }
         rows.push(Row {
-            see: pointer(&check),
+            referenced_rows: parse_references(&check),
             number,
             section,
             item,
@@ -41,20 +41,27 @@ pub(super) fn read() -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Why nothing here shows a row, by its number.
+/// Reads the reason why each excepted row has no test, keyed by row number.
 pub(super) fn read_exceptions() -> Result<BTreeMap<u16, String>> {
     let exception = |cells: Vec<String>| match cells.as_slice() {
-        [number, reason] if !reason.is_empty() => Ok((parse(EXCEPTIONS, number)?, reason.clone())),
-        other => bail!("{EXCEPTIONS}: a number and a reason expected, found {other:?}"),
+        [number, reason] if !reason.is_empty() => {
+            Ok((parse_row_number(EXCEPTIONS_PATH, number)?, reason.clone()))
+        }
+        other => bail!("{EXCEPTIONS_PATH}: a number and a reason expected, found {other:?}"),
     };
-    lines(EXCEPTIONS)?.into_iter().map(exception).collect()
+    read_tsv(EXCEPTIONS_PATH)?
+        .into_iter()
+        .map(exception)
+        .collect()
 }
 
-fn parse(path: &str, number: &str) -> Result<u16> {
-    number.parse().with_context(|| format!("{path}: {number}"))
+fn parse_row_number(path: &str, number: &str) -> Result<u16> {
+    number
+        .parse()
+        .with_context(|| format!("{path}: invalid row number {number}"))
 }
 
-fn lines(path: &str) -> Result<Vec<Vec<String>>> {
+fn read_tsv(path: &str) -> Result<Vec<Vec<String>>> {
     let text =
         fs::read_to_string(root().join(path)).with_context(|| format!("cannot read {path}"))?;
     Ok(text
@@ -64,16 +71,16 @@ fn lines(path: &str) -> Result<Vec<Vec<String>>> {
         .collect())
 }
 
-/// The rows that a check such as `See 38, 59, 71.` points to.
-fn pointer(check: &str) -> Vec<u16> {
+/// Parses the row numbers from a check such as `See 38, 59, 71.`
+fn parse_references(check: &str) -> Vec<u16> {
     check
         .strip_prefix("See ")
-        .and_then(|numbers| super::markers::numbers(numbers.trim_end_matches('.')))
+        .and_then(|numbers| super::markers::parse_row_numbers(numbers.trim_end_matches('.')))
         .unwrap_or_default()
 }
 
-/// `1, 3-5` for 1, 3, 4, 5.
-pub(super) fn spans(numbers: &[u16]) -> String {
+/// Formats sorted numbers as ranges, such as `1, 3-5` for 1, 3, 4, 5.
+pub(super) fn format_ranges(numbers: &[u16]) -> String {
     let mut spans: Vec<(u16, u16)> = Vec::new();
     for &number in numbers {
         match spans.last_mut() {
@@ -96,14 +103,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_are_written_as_a_span() {
-        assert_eq!(spans(&[1, 3, 4, 5, 9]), "1, 3-5, 9");
+    fn formats_consecutive_numbers_as_range() {
+        assert_eq!(format_ranges(&[1, 3, 4, 5, 9]), "1, 3-5, 9");
     }
 
     #[test]
-    fn a_check_that_only_points_elsewhere_is_followed() {
-        assert_eq!(pointer("See 38, 59, 71."), [38, 59, 71]);
-        assert_eq!(pointer("See 104 to 106."), [104, 105, 106]);
-        assert!(pointer("Given 3 joins, when 2 see 1").is_empty());
+    fn parses_see_references() {
+        assert_eq!(parse_references("See 38, 59, 71."), [38, 59, 71]);
+        assert_eq!(parse_references("See 104 to 106."), [104, 105, 106]);
+        assert!(parse_references("Given 3 joins, when 2 see 1").is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Files of the charts that come from elsewhere: CRDs, admission policies, the tables of values.
+//! Generates the charts' CRD templates, admission policy template and values tables.
 
 use std::fs;
 use std::path::Path;
@@ -6,23 +6,23 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use e2e_cluster::files::read_text;
 
-use super::template::{Wrapping, wrap};
+use super::template::{TemplateOptions, manifest_to_template};
 use super::values;
 
-const BEGIN: &str =
+const VALUES_BEGIN_MARKER: &str =
     "<!-- values: begin, from the comments in values.yaml by `cargo xtask generate` -->\n";
-const END: &str = "<!-- values: end -->\n";
-/// The namespaces of an admission policy as it stands alone.
-const NAMESPACES: &str = "\n      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]\n";
+const VALUES_END_MARKER: &str = "<!-- values: end -->\n";
+/// Namespace selector in the standalone admission policies, which the chart replaces with its own.
+const NAMESPACE_SELECTOR: &str = "\n      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]\n";
 
 pub(crate) fn write(root: &Path) -> Result<()> {
-    definitions(root)?;
-    policies(root)?;
-    readme(root)
+    write_crds(root)?;
+    write_admission_policies(root)?;
+    write_values_docs(root)
 }
 
-/// The custom resource definitions as templates of both charts.
-fn definitions(root: &Path) -> Result<()> {
+/// Writes the CRDs as templates into both charts.
+fn write_crds(root: &Path) -> Result<()> {
     for (chart, condition) in [
         ("getvpn", Some(".Values.crds.enabled")),
         ("getvpn-crds", None),
@@ -33,35 +33,42 @@ fn definitions(root: &Path) -> Result<()> {
             let name = entry?.file_name();
             let origin = format!("crds/generated/{}", name.display());
             let manifest = read_text(&root.join(&origin))?;
-            let wrapping = Wrapping {
+            let options = TemplateOptions {
                 origin: &origin,
                 condition,
                 metadata: "getvpn.crdMetadata",
             };
-            fs::write(directory.join(&name), wrap(&manifest, &wrapping)?)?;
+            fs::write(
+                directory.join(&name),
+                manifest_to_template(&manifest, &options)?,
+            )?;
         }
     }
     Ok(())
 }
 
-/// The policies that stand behind the webhook.
-fn policies(root: &Path) -> Result<()> {
+/// Writes the template for the admission policies that back up the injection webhook.
+fn write_admission_policies(root: &Path) -> Result<()> {
     let origin = "operator/core/src/injection/admission_policies.yaml";
     if !root.join(origin).exists() {
         return Ok(());
     }
-    let wrapping = Wrapping {
+    let options = TemplateOptions {
         origin,
         condition: Some(".Values.injection.policy.enabled"),
         metadata: "getvpn.metadata",
     };
-    let text = wrap(&read_text(&root.join(origin))?, &wrapping)?;
-    if !text.contains(NAMESPACES) {
-        bail!("{origin}: no policy is for `{}`", NAMESPACES.trim());
+    let text = manifest_to_template(&read_text(&root.join(origin))?, &options)?;
+    if !text.contains(NAMESPACE_SELECTOR) {
+        bail!(
+            "{origin}: no policy has the namespace selector `{}`",
+            NAMESPACE_SELECTOR.trim()
+        );
     }
-    // Where the webhook is not asked, nothing could put a sidecar into the pods that they refuse.
+    // Use the webhook's namespace selector. Otherwise the policies would reject pods in namespaces
+    // where no sidecar can be injected.
     let text = text.replace(
-        NAMESPACES,
+        NAMESPACE_SELECTOR,
         "\n      {{- include \"getvpn.namespaceSelector\" . | nindent 6 }}\n",
     );
     fs::write(
@@ -71,22 +78,28 @@ fn policies(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The table of values: in the chart's own README, and as a page of the reference.
-fn readme(root: &Path) -> Result<()> {
+/// Writes the values table to the chart's README and to the reference docs.
+fn write_values_docs(root: &Path) -> Result<()> {
     let values = read_text(&root.join("charts/getvpn/values.yaml"))?;
-    let table = values::table(&values::read(&values)?);
+    let table = values::render_table(&values::parse(&values)?);
     let path = root.join("charts/getvpn/README.md");
     let text = read_text(&path)?;
-    let (Some(begin), Some(end)) = (text.find(BEGIN), text.find(END)) else {
-        bail!("{}: the marks around the values are gone", path.display());
+    let (Some(begin), Some(end)) = (text.find(VALUES_BEGIN_MARKER), text.find(VALUES_END_MARKER))
+    else {
+        bail!(
+            "{}: the begin or end marker of the values table is missing",
+            path.display()
+        );
     };
-    let (head, tail) = (&text[..begin + BEGIN.len()], &text[end..]);
+    let (head, tail) = (&text[..begin + VALUES_BEGIN_MARKER.len()], &text[end..]);
     fs::write(&path, format!("{head}\n{table}\n{tail}"))?;
     let page = format!(
-        "<!-- Generated from charts/getvpn/values.yaml by `cargo xtask generate`. Do not edit. -->\n\n\
+        "<!-- Generated from charts/getvpn/values.yaml by `cargo xtask generate`. Do not edit. \
+         -->\n\n\
          # Values of the Helm chart\n\n\
-         `charts/getvpn`. Unknown names and values of the wrong kind are refused. How to install: \
-         [Install with Helm](../how-to/install-with-helm.md).\n\n{table}"
+         `charts/getvpn`. Unknown names and values of the wrong type are rejected. How to install: \
+         [Install with Helm](../how-to/install-with-helm.md).\n\n\
+         {table}"
     );
     fs::write(root.join("docs/reference/helm-values.md"), page)?;
     Ok(())

@@ -1,7 +1,7 @@
-//! The Kustomize base, made from the chart.
+//! Generates the Kustomize base from the Helm chart.
 //!
-//! Rendering takes Helm. Where it is missing, a fingerprint of the chart tells whether the base
-//! that lies in the tree was made from this very chart.
+//! Rendering requires Helm. Without Helm, a stored fingerprint of the chart shows whether the
+//! checked-in base is up to date.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,62 +14,68 @@ use e2e_cluster::paths::ClusterPaths;
 
 use super::snapshot::Snapshot;
 
-/// What the rendering depends on.
-const INPUTS: &[&str] = &[
+/// Chart files that affect the rendered output.
+const CHART_INPUTS: &[&str] = &[
     "charts/getvpn/Chart.yaml",
     "charts/getvpn/monitoring",
     "charts/getvpn/templates",
     "charts/getvpn/values.yaml",
 ];
 
-pub(crate) const BASE: &str = "charts/kustomize/base";
+pub(crate) const BASE_DIR: &str = "charts/kustomize/base";
 
-/// Name of the file with the fingerprint.
-const FINGERPRINT: &str = "made-from";
+/// Name of the file that stores the chart's fingerprint.
+const FINGERPRINT_FILE: &str = "made-from";
 
 pub(crate) fn write(root: &Path) -> Result<()> {
-    let fingerprint = format!("{:016x}\n", Snapshot::take(root, INPUTS)?.fingerprint());
-    let base = root.join(BASE);
-    let Some(helm) = helm() else {
-        if read_text(&base.join(FINGERPRINT)).ok().as_ref() == Some(&fingerprint) {
-            println!("note: no Helm on this machine; the Kustomize base was made from this chart");
+    let fingerprint = format!(
+        "{:016x}\n",
+        Snapshot::take(root, CHART_INPUTS)?.fingerprint()
+    );
+    let base = root.join(BASE_DIR);
+    let Some(helm) = find_helm() else {
+        if read_text(&base.join(FINGERPRINT_FILE)).ok().as_ref() == Some(&fingerprint) {
+            println!(
+                "note: Helm is not installed, but the Kustomize base matches the chart's fingerprint"
+            );
             return Ok(());
         }
         bail!(
-            "{BASE}: the chart has changed since it was made, and Helm is needed to make it again: \
-             `cargo xtask cluster build` installs it"
+            "{BASE_DIR} is out of date and regenerating it requires Helm; run `cargo xtask cluster \
+             build` to install Helm"
         );
     };
-    let (definitions, objects) = render(&root.join("charts/getvpn"), &helm, &[])?;
+    let (crd_yaml, objects) = render(&root.join("charts/getvpn"), &helm, &[])?;
     fs::create_dir_all(&base)?;
-    fs::write(base.join("crds.yaml"), definitions)?;
+    fs::write(base.join("crds.yaml"), crd_yaml)?;
     fs::write(base.join("operator.yaml"), objects)?;
-    fs::write(base.join(FINGERPRINT), fingerprint)?;
+    fs::write(base.join(FINGERPRINT_FILE), fingerprint)?;
     Ok(())
 }
 
-/// A Helm that can be started: the one on the search path, or that of the test cluster.
-pub(crate) fn helm() -> Option<PathBuf> {
+/// Finds a working Helm binary on the `PATH` or in the test cluster's cache.
+pub(crate) fn find_helm() -> Option<PathBuf> {
     let works = |program: &PathBuf| {
         Command::new(program)
             .arg("version")
             .output()
             .is_ok_and(|output| output.status.success())
     };
-    let built = ClusterPaths::from_environment().and_then(|place| kubectl::helm_path(&place));
+    let cached = ClusterPaths::from_environment().and_then(|paths| kubectl::helm_path(&paths));
     std::iter::once(PathBuf::from("helm"))
-        .chain(built.ok())
+        .chain(cached.ok())
         .find(works)
 }
 
-/// The custom resource definitions, and all other objects, as the chart gives them with `--set` for
-/// each of `values`.
+/// Renders the chart with a `--set` for each of `values`. Returns the CRDs and the remaining
+/// objects separately.
 pub(crate) fn render(chart: &Path, helm: &Path, values: &[&str]) -> Result<(String, String)> {
     let output = Command::new(helm)
         .args(["template", "getvpn"])
         .arg(chart)
         .args(["--namespace", "getvpn-system", "--no-hooks"])
-        // The registry is written into the base afterwards.
+        // Render as an upgrade to skip the chart's install-time registry check. The registry is set
+        // in the base later.
         .arg("--is-upgrade")
         .args(values.iter().flat_map(|value| ["--set", value]))
         .output()
@@ -77,16 +83,16 @@ pub(crate) fn render(chart: &Path, helm: &Path, values: &[&str]) -> Result<(Stri
     if !output.status.success() {
         bail!("helm: {}", String::from_utf8_lossy(&output.stderr));
     }
-    let text = String::from_utf8(output.stdout).context("helm wrote something that is not text")?;
-    Ok(split(&text))
+    let text = String::from_utf8(output.stdout).context("helm's output is not valid UTF-8")?;
+    Ok(split_crds(&text))
 }
 
-/// The custom resource definitions, and everything else, without what only Helm needs.
-fn split(rendered: &str) -> (String, String) {
+/// Splits Helm's output into CRDs and other objects, and removes Helm-specific metadata.
+fn split_crds(rendered: &str) -> (String, String) {
     const HEADER: &str = "# Generated from charts/getvpn by `cargo xtask generate`. Do not edit.\n";
-    let (mut definitions, mut objects) = (HEADER.to_owned(), HEADER.to_owned());
+    let (mut crd_yaml, mut objects) = (HEADER.to_owned(), HEADER.to_owned());
     for document in rendered.split("---\n") {
-        let lines: Vec<String> = document.lines().filter_map(translate).collect();
+        let lines: Vec<String> = document.lines().filter_map(strip_helm_metadata).collect();
         let text = format!("{}\n", lines.join("\n").trim_matches('\n'));
         if text.trim().is_empty() {
             continue;
@@ -95,18 +101,18 @@ fn split(rendered: &str) -> (String, String) {
             .iter()
             .any(|it| it == "kind: CustomResourceDefinition")
         {
-            &mut definitions
+            &mut crd_yaml
         } else {
             &mut objects
         };
         target.push_str("---\n");
         target.push_str(&text);
     }
-    (definitions, objects)
+    (crd_yaml, objects)
 }
 
-/// A line of Helm's output as it is without Helm.
-fn translate(line: &str) -> Option<String> {
+/// Converts one line of Helm's output for Kustomize. Returns `None` for Helm-only lines.
+fn strip_helm_metadata(line: &str) -> Option<String> {
     let content = line.trim_start();
     if content.starts_with("# Source: ") || content.starts_with("helm.sh/") {
         return None;
@@ -123,12 +129,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn definitions_are_apart_and_nothing_of_helm_is_left() {
+    fn splits_crds_and_strips_helm_metadata() {
         let rendered = "---\n# Source: getvpn/templates/a.yaml\nkind: A\nmetadata:\n  labels:\n    \
                         helm.sh/chart: getvpn-1\n    app.kubernetes.io/managed-by: Helm\n---\n\
                         # Source: b\nkind: CustomResourceDefinition\n";
-        let (definitions, objects) = split(rendered);
-        assert!(definitions.ends_with("---\nkind: CustomResourceDefinition\n"));
+        let (crd_yaml, objects) = split_crds(rendered);
+        assert!(crd_yaml.ends_with("---\nkind: CustomResourceDefinition\n"));
         assert!(objects.ends_with(
             "---\nkind: A\nmetadata:\n  labels:\n    app.kubernetes.io/managed-by: Kustomize\n"
         ));

@@ -1,4 +1,4 @@
-//! The content of files and directories at one moment.
+//! In-memory file snapshots, used to detect and undo changes by the generators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,23 +6,23 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// Content of files, by path relative to a root.
+/// File contents, keyed by path relative to a root directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Snapshot(BTreeMap<PathBuf, Vec<u8>>);
 
 impl Snapshot {
-    /// Reads `places`, files or directories below `root`. What does not exist is left out.
-    pub(crate) fn take(root: &Path, places: &[&str]) -> Result<Self> {
+    /// Reads the files and directories in `paths`, relative to `root`. Missing paths are skipped.
+    pub(crate) fn take(root: &Path, paths: &[&str]) -> Result<Self> {
         let mut found = BTreeMap::new();
-        for place in places {
-            collect(root, Path::new(place), &mut found)?;
+        for path in paths {
+            collect(root, Path::new(path), &mut found)?;
         }
         Ok(Self(found))
     }
 
-    /// Makes `places` hold what they held when this was taken.
-    pub(crate) fn restore(&self, root: &Path, places: &[&str]) -> Result<()> {
-        let now = Self::take(root, places)?;
+    /// Restores `paths` to their contents in this snapshot.
+    pub(crate) fn restore(&self, root: &Path, paths: &[&str]) -> Result<()> {
+        let now = Self::take(root, paths)?;
         for path in now.0.keys().filter(|path| !self.0.contains_key(*path)) {
             fs::remove_file(root.join(path))?;
         }
@@ -39,7 +39,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// A number that changes when a path or a content does (FNV-1a, 64 bits).
+    /// Returns a 64-bit FNV-1a hash of all paths and contents.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         let mut add = |bytes: &[u8]| {
@@ -57,34 +57,33 @@ impl Snapshot {
         hash
     }
 
-    /// Paths whose content differs between the two, and what happened to them.
+    /// Describes each file that differs between this snapshot and `later`.
     pub(crate) fn differences(&self, later: &Self) -> Vec<String> {
         let paths: BTreeSet<&PathBuf> = self.0.keys().chain(later.0.keys()).collect();
         paths
             .into_iter()
             .filter_map(|path| {
-                let what = match (self.0.get(path), later.0.get(path)) {
+                let change = match (self.0.get(path), later.0.get(path)) {
                     (Some(one), Some(other)) if one == other => return None,
                     (Some(_), Some(_)) => "has changed",
                     (None, _) => "is missing",
                     (_, None) => "is not generated any more",
                 };
-                Some(format!("{} {what}", path.display()))
+                Some(format!("{} {change}", path.display()))
             })
             .collect()
     }
 }
 
-fn collect(root: &Path, place: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) -> Result<()> {
-    let full = root.join(place);
+fn collect(root: &Path, path: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) -> Result<()> {
+    let full = root.join(path);
     if full.is_dir() {
         for entry in fs::read_dir(&full)? {
-            collect(root, &place.join(entry?.file_name()), found)?;
+            collect(root, &path.join(entry?.file_name()), found)?;
         }
     } else if full.exists() {
-        let content =
-            fs::read(&full).with_context(|| format!("cannot read {}", place.display()))?;
-        found.insert(place.to_owned(), content);
+        let content = fs::read(&full).with_context(|| format!("cannot read {}", path.display()))?;
+        found.insert(path.to_owned(), content);
     }
     Ok(())
 }
@@ -94,17 +93,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_names_every_changed_file_and_puts_it_back() {
+    fn reports_and_restores_changed_files() {
         let root = std::env::temp_dir().join(format!("getvpn-snapshot-{}", std::process::id()));
         fs::create_dir_all(root.join("kept/below")).expect("directories");
         fs::write(root.join("kept/below/one"), "1").expect("file");
         fs::write(root.join("kept/two"), "2").expect("file");
-        let places = ["kept", "single"];
-        let before = Snapshot::take(&root, &places).expect("snapshot");
+        let paths = ["kept", "single"];
+        let before = Snapshot::take(&root, &paths).expect("snapshot");
         fs::write(root.join("kept/below/one"), "changed").expect("file");
         fs::remove_file(root.join("kept/two")).expect("removed");
         fs::write(root.join("single"), "3").expect("file");
-        let after = Snapshot::take(&root, &places).expect("snapshot");
+        let after = Snapshot::take(&root, &paths).expect("snapshot");
         assert_ne!(before.fingerprint(), after.fingerprint());
         assert_eq!(
             before.differences(&after),
@@ -114,8 +113,8 @@ mod tests {
                 "single is missing"
             ]
         );
-        before.restore(&root, &places).expect("restored");
-        let restored = Snapshot::take(&root, &places).expect("snapshot");
+        before.restore(&root, &paths).expect("restored");
+        let restored = Snapshot::take(&root, &paths).expect("snapshot");
         assert_eq!(before, restored);
         fs::remove_dir_all(&root).expect("removed");
     }

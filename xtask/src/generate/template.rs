@@ -1,28 +1,31 @@
-//! Manifests that are complete by themselves, made into templates of a chart.
+//! Converts standalone manifests into Helm templates.
 
 use anyhow::{Result, bail};
 
-/// What is added to every object of a manifest.
-pub(crate) struct Wrapping<'a> {
-    /// Where the manifest comes from, for the comment at the top.
+/// Options for converting a manifest into a Helm template.
+pub(crate) struct TemplateOptions<'a> {
+    /// Source path of the manifest, shown in the header comment.
     pub(crate) origin: &'a str,
-    /// The condition under which the objects exist; always when `None`.
+    /// Helm condition that enables the objects. If `None`, they are always rendered.
     pub(crate) condition: Option<&'a str>,
-    /// Named template with the labels and annotations.
+    /// Name of the Helm helper template that adds labels and annotations.
     pub(crate) metadata: &'a str,
 }
 
-/// The template for `manifest`, one or several YAML documents with a `metadata` of nothing but a
-/// name.
-pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
-    let (origin, metadata) = (wrapping.origin, wrapping.metadata);
+/// Converts `manifest` into a Helm template. The `metadata` of each YAML document must contain only
+/// a name.
+pub(crate) fn manifest_to_template(
+    manifest: &str,
+    options: &TemplateOptions<'_>,
+) -> Result<String> {
+    let (origin, metadata) = (options.origin, options.metadata);
     if manifest.contains("{{") {
-        bail!("{origin}: `{{{{` would be taken for a template's action");
+        bail!("{origin}: `{{{{` is not allowed because Helm would parse it as a template action");
     }
     let mut text = format!(
         "{{{{- /* Generated from {origin} by `cargo xtask generate`. Do not edit. */}}}}\n"
     );
-    if let Some(condition) = wrapping.condition {
+    if let Some(condition) = options.condition {
         text.push_str(&format!("{{{{- if {condition} }}}}\n"));
     }
     let mut documents = 0;
@@ -42,13 +45,13 @@ pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
             in_metadata = false;
             documents += 1;
         } else if in_metadata {
-            bail!("{origin}: `metadata` has more than a name: `{line}`");
+            bail!("{origin}: `metadata` must contain only a name, found `{line}`");
         }
     }
     if documents != manifest.lines().filter(|line| *line == "metadata:").count() || documents == 0 {
         bail!("{origin}: an object has no name");
     }
-    if wrapping.condition.is_some() {
+    if options.condition.is_some() {
         text.push_str("{{- end }}\n");
     }
     Ok(text)
@@ -58,26 +61,26 @@ pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
 mod tests {
     use super::*;
 
-    const WRAPPING: Wrapping<'_> = Wrapping {
+    const OPTIONS: TemplateOptions<'_> = TemplateOptions {
         origin: "somewhere",
         condition: Some(".Values.on"),
         metadata: "labels",
     };
 
     #[test]
-    fn every_object_gets_its_metadata_and_the_file_its_condition() {
+    fn adds_metadata_and_condition() {
         let manifest =
             "kind: A\nmetadata:\n  name: a\nspec: 1\n---\nkind: B\nmetadata:\n  name: b\n";
-        let text = wrap(manifest, &WRAPPING).expect("a template");
+        let text = manifest_to_template(manifest, &OPTIONS).expect("a template");
         assert_eq!(text.matches("include \"labels\"").count(), 2);
         assert!(text.contains("{{- if .Values.on }}\nkind: A\n"), "{text}");
         assert!(text.ends_with("{{- end }}\n"), "{text}");
     }
 
     #[test]
-    fn what_a_template_would_misread_is_refused() {
-        assert!(wrap("metadata:\n  name: a\nx: '{{'\n", &WRAPPING).is_err());
-        assert!(wrap("metadata:\n  labels: {}\n  name: a\n", &WRAPPING).is_err());
-        assert!(wrap("kind: A\n", &WRAPPING).is_err());
+    fn rejects_template_syntax_and_unexpected_metadata() {
+        assert!(manifest_to_template("metadata:\n  name: a\nx: '{{'\n", &OPTIONS).is_err());
+        assert!(manifest_to_template("metadata:\n  labels: {}\n  name: a\n", &OPTIONS).is_err());
+        assert!(manifest_to_template("kind: A\n", &OPTIONS).is_err());
     }
 }

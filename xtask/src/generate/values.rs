@@ -1,27 +1,27 @@
-//! The table of a chart's values, from the comments in its `values.yaml`.
+//! Generates a chart's values table from the comments in `values.yaml`.
 //!
-//! Read line by line, not as YAML: comments are what matters. Every key has a comment, or is below
-//! a key whose comment speaks for it.
+//! The file is parsed line by line, because a YAML parser would drop the comments. Every key must
+//! have a comment or be nested under a commented key.
 
 use anyhow::{Result, bail};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
-    /// Its path, such as `operator.image.tag`.
+pub(crate) struct ValueEntry {
+    /// Dotted key path, such as `operator.image.tag`.
     pub(crate) path: String,
-    /// What it is by default, as written; empty for a map whose entries follow.
+    /// Default value as written. Empty for a map whose keys are listed separately.
     pub(crate) default: String,
-    /// What its comment says.
-    pub(crate) meaning: String,
+    /// Text of the comment above the key.
+    pub(crate) description: String,
 }
 
-/// Reads the text of a `values.yaml`.
-pub(crate) fn read(text: &str) -> Result<Vec<Entry>> {
-    let mut entries: Vec<Entry> = Vec::new();
+/// Parses the documented values from the text of a `values.yaml`.
+pub(crate) fn parse(text: &str) -> Result<Vec<ValueEntry>> {
+    let mut entries: Vec<ValueEntry> = Vec::new();
     let mut parents: Vec<(usize, String)> = Vec::new();
     let mut comment: Vec<String> = Vec::new();
-    // A commented map whose entries have no comments of their own is one value.
-    let mut whole: Option<usize> = None;
+    // A commented map whose keys have no comments becomes a single table row.
+    let mut map_indent: Option<usize> = None;
     for (number, line) in text.lines().enumerate() {
         let indent = line.len() - line.trim_start().len();
         let content = line.trim();
@@ -31,14 +31,14 @@ pub(crate) fn read(text: &str) -> Result<Vec<Entry>> {
         }
         if let Some(words) = content.strip_prefix('#') {
             comment.push(words.trim().to_owned());
-            whole = None;
+            map_indent = None;
             continue;
         }
         let Some((key, default)) = content.split_once(':') else {
-            bail!("values.yaml:{}: neither key nor comment", number + 1);
+            bail!("values.yaml:{}: expected a key or a comment", number + 1);
         };
         let default = default.trim().to_owned();
-        if whole.is_some_and(|from| indent > from && comment.is_empty()) {
+        if map_indent.is_some_and(|from| indent > from && comment.is_empty()) {
             append(&mut entries, key, &default);
             continue;
         }
@@ -52,13 +52,13 @@ pub(crate) fn read(text: &str) -> Result<Vec<Entry>> {
             bail!("values.yaml:{}: `{path}` has no comment", number + 1);
         }
         if !comment.is_empty() {
-            entries.push(Entry {
+            entries.push(ValueEntry {
                 path,
                 default: default.clone(),
-                meaning: comment.join(" "),
+                description: comment.join(" "),
             });
         }
-        whole = (default.is_empty() && !comment.is_empty()).then_some(indent);
+        map_indent = (default.is_empty() && !comment.is_empty()).then_some(indent);
         comment.clear();
         if default.is_empty() {
             parents.push((indent, key.to_owned()));
@@ -68,7 +68,7 @@ pub(crate) fn read(text: &str) -> Result<Vec<Entry>> {
 }
 
 /// Adds a nested value to the default of the entry it belongs to.
-fn append(entries: &mut [Entry], key: &str, default: &str) {
+fn append(entries: &mut [ValueEntry], key: &str, default: &str) {
     if let Some(entry) = entries.last_mut() {
         if default.is_empty() {
             entry.default.push_str(&format!("{key}: "));
@@ -78,8 +78,8 @@ fn append(entries: &mut [Entry], key: &str, default: &str) {
     }
 }
 
-/// The entries as a Markdown table.
-pub(crate) fn table(entries: &[Entry]) -> String {
+/// Renders `entries` as a Markdown table.
+pub(crate) fn render_table(entries: &[ValueEntry]) -> String {
     let mut text = String::from("| Value | Default | Meaning |\n|---|---|---|\n");
     for entry in entries {
         let default = entry.default.trim_end_matches("; ").trim();
@@ -91,7 +91,7 @@ pub(crate) fn table(entries: &[Entry]) -> String {
         text.push_str(&format!(
             "| `{}` | {default} | {} |\n",
             entry.path,
-            entry.meaning.replace('|', "\\|")
+            entry.description.replace('|', "\\|")
         ));
     }
     text
@@ -123,14 +123,14 @@ whole:
 # Last.
 last: \"\"
 ";
-        let entries = read(text).expect("valid");
+        let entries = parse(text).expect("valid");
         let shown: Vec<(&str, &str, &str)> = entries
             .iter()
             .map(|entry| {
                 (
                     entry.path.as_str(),
                     entry.default.as_str(),
-                    entry.meaning.as_str(),
+                    entry.description.as_str(),
                 )
             })
             .collect();
@@ -152,7 +152,7 @@ last: \"\"
     }
 
     #[test]
-    fn a_value_without_a_comment_is_refused() {
-        assert!(read("one: 1\n").is_err());
+    fn rejects_value_without_comment() {
+        assert!(parse("one: 1\n").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What goes into which image.
+//! Defines the contents of each container image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,122 +9,124 @@ use e2e_cluster::files::read;
 use e2e_cluster::image::Image;
 use e2e_cluster::tar::{Entry, Tree};
 
-use crate::debian::{self, Package, System};
+use crate::debian::{self, Package, Sysroot};
 use crate::{revision, root};
 
-/// A user without rights, as in other images without a distribution.
-const NOBODY: &str = "65532:65532";
-/// Only its owner may open a TUN device.
-const ROOT: &str = "0:0";
+/// Unprivileged UID and GID, the same as `nonroot` in distroless images.
+const NONROOT_USER: &str = "65532:65532";
+/// UID and GID for the member image. The TUN device can be opened only by its owner, root.
+const ROOT_USER: &str = "0:0";
 
-/// Where programs look for the authorities that everybody trusts: a collector of traces may have a
-/// certificate of one.
-const AUTHORITIES: &str = "etc/ssl/certs/ca-certificates.crt";
+/// Path of the public CA bundle, needed to verify a trace collector with a publicly issued
+/// certificate.
+const CA_BUNDLE_PATH: &str = "etc/ssl/certs/ca-certificates.crt";
 
-/// What all images of a build have in common.
-pub(crate) struct Build<'a> {
-    /// Where our programs are.
-    pub(crate) programs: &'a Path,
-    pub(crate) system: &'a System,
-    /// Licences of the crates in our programs.
+/// Inputs shared by all images of a build.
+pub(crate) struct BuildInputs<'a> {
+    /// Directory containing the getvpn binaries.
+    pub(crate) bin_dir: &'a Path,
+    pub(crate) sysroot: &'a Sysroot,
+    /// Licence notices of the crates linked into the binaries.
     pub(crate) notices: &'a str,
     pub(crate) tag: &'a str,
-    /// Address of the repository.
+    /// URL of the source repository.
     pub(crate) source: Option<&'a str>,
-    /// For people to download.
+    /// Whether to compress the image layers, as is done for releases.
     pub(crate) is_compressed: bool,
 }
 
-/// An image to build.
-pub(super) struct Recipe {
-    /// Name below `docker.io/getvpn/`, and of the archive.
+/// Definition of a container image.
+pub(super) struct ImageRecipe {
+    /// Repository name under `docker.io/getvpn/`, also used as the archive name.
     pub(super) name: &'static str,
-    /// Our program, which a container runs.
-    pub(super) program: &'static str,
+    /// Name of the getvpn binary that the image contains.
+    pub(super) binary: &'static str,
     title: &'static str,
     user: &'static str,
-    /// Programs of this machine, with the libraries they need.
-    system: &'static [&'static str],
-    /// A shell and the usual tools, as links to one program; then a container says what it runs.
-    tools: bool,
+    /// Debian binaries to include, along with their shared libraries.
+    system_binaries: &'static [&'static str],
+    /// Whether to include BusyBox. Such an image has no entrypoint, so containers must specify a
+    /// command.
+    has_shell: bool,
 }
 
-/// Every image.
-pub(super) const RECIPES: [Recipe; 4] = [
-    Recipe {
+/// Definitions of all images, including the test-only `e2e-tools`.
+pub(super) const RECIPES: [ImageRecipe; 4] = [
+    ImageRecipe {
         name: "keyserver",
-        program: "keyserver",
-        title: "Cooperative key server of GET VPN groups",
-        user: NOBODY,
-        system: &[],
-        tools: false,
+        binary: "keyserver",
+        title: "Cooperative key server for GET VPN groups",
+        user: NONROOT_USER,
+        system_binaries: &[],
+        has_shell: false,
     },
-    Recipe {
+    ImageRecipe {
         name: "operator",
-        program: "operator",
-        title: "Kubernetes operator of GET VPN groups",
-        user: NOBODY,
-        system: &[],
-        tools: false,
+        binary: "operator",
+        title: "Kubernetes operator for GET VPN groups",
+        user: NONROOT_USER,
+        system_binaries: &[],
+        has_shell: false,
     },
-    Recipe {
+    ImageRecipe {
         name: "gm-sidecar",
-        program: "gm-sidecar",
-        title: "Member of GET VPN groups",
-        user: ROOT,
-        system: &["nft"],
-        tools: false,
+        binary: "gm-sidecar",
+        title: "GET VPN group member",
+        user: ROOT_USER,
+        system_binaries: &["nft"],
+        has_shell: false,
     },
-    Recipe {
+    ImageRecipe {
         name: "e2e-tools",
-        program: "probe",
-        title: "Tools for tests of getvpn, not for use elsewhere",
-        user: NOBODY,
-        system: &["iperf3", "ping", "etcd", "etcdctl"],
-        tools: true,
+        binary: "probe",
+        title: "Test tools for getvpn, not for production use",
+        user: NONROOT_USER,
+        system_binaries: &["iperf3", "ping", "etcd", "etcdctl"],
+        has_shell: true,
     },
 ];
 
-impl Recipe {
-    /// Whether it is for users: no image of the product holds a shell.
-    pub(super) fn is_of_the_product(&self) -> bool {
-        !self.tools
+impl ImageRecipe {
+    /// Returns whether the image is shipped to users. Only the test image has a shell.
+    pub(super) fn is_product_image(&self) -> bool {
+        !self.has_shell
     }
 
-    /// The image, and the packages that parts of it are from.
-    pub(super) fn image(&self, build: &Build<'_>) -> Result<(Image, BTreeSet<Package>)> {
-        let file = build.programs.join(self.program);
-        let path = format!("usr/bin/{}", self.program);
-        let mut files = build.system.libraries(&file)?;
+    /// Assembles the image and returns it with the Debian packages whose files it includes.
+    pub(super) fn image(&self, build: &BuildInputs<'_>) -> Result<(Image, BTreeSet<Package>)> {
+        let file = build.bin_dir.join(self.binary);
+        let path = format!("usr/bin/{}", self.binary);
+        let mut files = build.sysroot.shared_libraries(&file)?;
         let is_static = files.is_empty();
-        for program in self.system {
-            files.extend(build.system.program_with_libraries(program)?);
+        for program in self.system_binaries {
+            files.extend(build.sysroot.binary_with_libraries(program)?);
         }
         let mut entry_point = Vec::new();
-        if self.tools {
-            files.extend(shell(build.system)?);
+        if self.has_shell {
+            files.extend(busybox_files(build.sysroot)?);
         } else {
             entry_point.push(format!("/{path}"));
         }
-        // The shell's tools are links, and have the names of programs that are not here.
-        let held = files.iter().filter_map(|(path, entry)| match entry {
+        // Skip symlinks in the package lookup, because BusyBox links are named after binaries from
+        // packages that are not in the image.
+        let regular_files = files.iter().filter_map(|(path, entry)| match entry {
             Entry::File(..) => Some(path.as_str()),
             _ => None,
         });
-        let mut packages = build.system.packages(held)?;
+        let mut packages = build.sysroot.owning_packages(regular_files)?;
         if is_static {
-            packages.extend(build.system.linked()?);
+            packages.extend(build.sysroot.static_libc_packages()?);
         }
-        packages.extend(debian::package_of_authorities()?);
-        files.extend(debian::descriptions(&packages)?);
+        packages.extend(debian::ca_bundle_packages()?);
+        files.extend(debian::metadata_files(&packages)?);
         files.insert(path, Entry::File(0o755, read(&file)?));
-        files.extend(self.common(build.notices)?);
+        files.extend(self.common_files(build.notices)?);
         let labels = [
             ("title", Some(format!("getvpn {}", self.name))),
             ("description", Some(self.title.to_owned())),
             ("version", Some(build.tag.to_owned())),
             ("licenses", Some(env!("CARGO_PKG_LICENSE").to_owned())),
-            ("revision", revision::full()),
+            ("revision", revision::full_commit()),
             ("source", build.source.map(str::to_owned)),
         ];
         let labels = labels
@@ -137,20 +139,20 @@ impl Recipe {
             user: self.user.to_owned(),
             environment: vec!["PATH=/usr/bin:/bin".to_owned()],
             labels: BTreeMap::from_iter(labels),
-            architecture: Some(build.system.architecture.name()),
+            architecture: Some(build.sysroot.architecture.name()),
             is_compressed: build.is_compressed,
         };
         Ok((image, packages))
     }
 
-    /// What every image holds beside its programs.
-    fn common(&self, notices: &str) -> Result<Tree> {
+    /// Returns the files that every image contains in addition to its binaries.
+    fn common_files(&self, notices: &str) -> Result<Tree> {
         let mut files = Tree::new();
-        // The sidecar's probes name the program by a path that does not depend on how an image is
-        // laid out.
-        if !self.tools {
-            let link = Entry::Link(format!("usr/bin/{}", self.program));
-            files.insert(self.program.to_owned(), link);
+        // Link the binary into `/`, so that the sidecar's exec probes do not depend on the image
+        // layout.
+        if !self.has_shell {
+            let link = Entry::Link(format!("usr/bin/{}", self.binary));
+            files.insert(self.binary.to_owned(), link);
         }
         let mut add = |path: &str, content: Vec<u8>| {
             files.insert(path.to_owned(), Entry::File(0o644, content));
@@ -158,21 +160,21 @@ impl Recipe {
         let licence = read(&root().join("LICENSE"))?;
         add("usr/share/doc/getvpn/LICENSE", licence);
         add("usr/share/doc/getvpn/NOTICES", notices.as_bytes().to_vec());
-        // Names of the two users; /etc/hosts is asked before DNS.
+        // Define the `root` and `nonroot` users, and resolve names from `/etc/hosts` before DNS.
         let users = b"root:x:0:0:root:/:/nologin\nnonroot:x:65532:65532:nonroot:/:/nologin\n";
         add("etc/passwd", users.to_vec());
         add("etc/group", b"root:x:0:\nnonroot:x:65532:\n".to_vec());
         add("etc/nsswitch.conf", b"hosts: files dns\n".to_vec());
-        add(AUTHORITIES, debian::authorities()?);
+        add(CA_BUNDLE_PATH, debian::ca_bundle()?);
         files.insert("tmp".to_owned(), Entry::Directory(0o1777));
         Ok(files)
     }
 }
 
-/// Busybox, which must be the one with shared libraries (the static one cannot resolve names), and
-/// a link for each of its tools.
-fn shell(system: &System) -> Result<Tree> {
-    let mut files = system.program_with_libraries("busybox")?;
+/// Returns BusyBox and a symlink for each applet. BusyBox must be dynamically linked, because the
+/// static build cannot resolve host names.
+fn busybox_files(system: &Sysroot) -> Result<Tree> {
+    let mut files = system.binary_with_libraries("busybox")?;
     let list = processes::run(Command::new("busybox").arg("--list"))?;
     for name in list.lines().filter(|name| *name != "busybox") {
         let link = Entry::Link("/usr/bin/busybox".to_owned());

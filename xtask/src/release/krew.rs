@@ -1,15 +1,16 @@
-//! The manifest by which krew installs the kubectl plugin.
+//! Generates the krew manifest for the kubectl plugin.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::{System, archive_name, sums};
-use crate::windows::PLUGIN;
+use super::{Platform, archive_name, sha256_sums};
+use crate::windows::PLUGIN_BINARY;
 
-/// The manifest. Without an address krew installs only an archive that lies here (`--archive`).
+/// Renders the krew manifest. Without `published_at`, krew can install only from a local archive
+/// (`--archive`).
 pub(super) fn manifest(
-    systems: &[System<'_>],
+    platforms: &[Platform<'_>],
     directory: &Path,
     published_at: Option<&str>,
 ) -> Result<String> {
@@ -21,30 +22,33 @@ metadata:
   name: getvpn
 spec:
   version: v{version}
-  shortDescription: Show and drive groups with encrypted traffic
+  shortDescription: Inspect and manage getvpn encryption groups
   description: |
-    Shows groups of getvpn, their key servers, members and keys, finds problems, rekeys, evicts members and tests
+    Shows getvpn groups, their key servers, members and keys, finds problems, rekeys, evicts members and tests
     connections. Needs getvpn on the cluster.
   platforms:
 "
     );
-    for (system, architecture) in systems {
-        let name = archive_name(PLUGIN, (system, architecture));
-        let sum = sums(directory, std::slice::from_ref(&name))?;
-        let sum = sum.split(' ').next().context("a sum")?;
-        let address = match published_at {
-            Some(place) => format!("{}/{name}", place.trim_end_matches('/')),
+    for (os, architecture) in platforms {
+        let name = archive_name(PLUGIN_BINARY, (os, architecture));
+        let sum = sha256_sums(directory, std::slice::from_ref(&name))?;
+        let sum = sum
+            .split(' ')
+            .next()
+            .context("sha256sum printed no checksum")?;
+        let uri = match published_at {
+            Some(base_url) => format!("{}/{name}", base_url.trim_end_matches('/')),
             None => name,
         };
-        let ending = if *system == "windows" { ".exe" } else { "" };
+        let extension = if *os == "windows" { ".exe" } else { "" };
         text.push_str(&format!(
             "    - selector:
         matchLabels:
-          os: {system}
+          os: {os}
           arch: {architecture}
-      uri: {address}
+      uri: {uri}
       sha256: {sum}
-      bin: {PLUGIN}{ending}
+      bin: {PLUGIN_BINARY}{extension}
 "
         ));
     }
@@ -56,17 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manifest_names_each_archive_with_its_address_and_its_sum() {
+    fn manifest_lists_archive_uri_and_checksum() {
         let directory = tempfile::tempdir().expect("a directory");
-        let name = archive_name(PLUGIN, ("windows", "arm64"));
+        let name = archive_name(PLUGIN_BINARY, ("windows", "arm64"));
         std::fs::write(directory.path().join(&name), "abc").expect("written");
-        let manifest = |place| manifest(&[("windows", "arm64")], directory.path(), place);
+        let manifest = |base_url| manifest(&[("windows", "arm64")], directory.path(), base_url);
         let text = manifest(Some("https://example.com/v1/")).expect("a manifest");
         assert!(
             text.contains(&format!("uri: https://example.com/v1/{name}\n")),
             "{text}"
         );
-        // As FIPS 180-2 has it for these three letters.
+        // This is the SHA-256 test vector for `abc` from FIPS 180-2.
         assert!(text.contains(
             "sha256: ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad\n"
         ));

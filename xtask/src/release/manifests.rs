@@ -1,4 +1,4 @@
-//! The charts, packed, and everything that `kubectl apply` needs in one file.
+//! Packages the Helm charts and generates a single `install.yaml` for `kubectl apply`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,10 +11,9 @@ use crate::generate::kustomize;
 use crate::revision::version;
 use crate::root;
 
-/// Helm, or what gives it.
-pub(super) fn helm() -> Result<PathBuf> {
-    kustomize::helm()
-        .context("there is no Helm on this machine: install it, or run `cargo xtask cluster build`")
+/// Returns the path of Helm, or an error that explains how to install it.
+pub(super) fn require_helm() -> Result<PathBuf> {
+    kustomize::find_helm().context("Helm not found: install it, or run `cargo xtask cluster build`")
 }
 
 pub(super) fn write(helm: &Path, directory: &Path) -> Result<()> {
@@ -32,16 +31,21 @@ pub(super) fn write(helm: &Path, directory: &Path) -> Result<()> {
             .arg(directory))?;
     }
     let chart = directory.join(format!("getvpn-{}.tgz", version()));
-    files::write(&directory.join("install.yaml"), install(helm, &chart)?)
+    files::write(
+        &directory.join("install.yaml"),
+        render_install_yaml(helm, &chart)?,
+    )
 }
 
-/// The Kustomize base in one file, for images that were copied to the nodes.
-fn install(helm: &Path, chart: &Path) -> Result<String> {
-    let namespace = files::read_text(&root().join(kustomize::BASE).join("namespace.yaml"))?;
+/// Renders the Kustomize base as one file, for clusters with the images preloaded on the nodes.
+fn render_install_yaml(helm: &Path, chart: &Path) -> Result<String> {
+    let namespace = files::read_text(&root().join(kustomize::BASE_DIR).join("namespace.yaml"))?;
     let (definitions, objects) = kustomize::render(chart, helm, &["global.imagesOnNodes=true"])?;
     Ok(format!(
-        "# getvpn {}, for clusters whose nodes have its images: they are never pulled.\n\
-         # kubectl apply --server-side -f install.yaml\n{namespace}{definitions}{objects}",
+        "# getvpn {}, for clusters with the images preloaded on the nodes. Images are never \
+         pulled.\n\
+         # kubectl apply --server-side -f install.yaml\n\
+         {namespace}{definitions}{objects}",
         version()
     ))
 }
@@ -51,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn charts_have_the_version_of_the_programs() {
+    fn chart_versions_match_crate_version() {
         for chart in ["getvpn", "getvpn-crds"] {
             let file = root().join("charts").join(chart).join("Chart.yaml");
             let text = std::fs::read_to_string(&file).expect("a chart");

@@ -1,4 +1,5 @@
-//! Debian packages of the programs that run on hosts, with a systemd unit each.
+//! Builds Debian packages, each with a systemd unit, for running the member and the key server on
+//! hosts.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,83 +9,87 @@ use e2e_cluster::files::read;
 use e2e_cluster::tar::{Entry, Tree, pack};
 use processes::run;
 
-use crate::images::Build;
+use crate::images::BuildInputs;
 use crate::root;
 
-/// A package to build.
-pub(super) struct Recipe {
-    /// Of the package, its program and its unit. The folder `package` of the crate with this name
-    /// has the unit and the scripts.
+/// Definition of a Debian package.
+pub(super) struct PackageRecipe {
+    /// Name of the package, binary and systemd unit. The unit file and maintainer scripts are in
+    /// `NAME/package`.
     name: &'static str,
     depends: &'static [&'static str],
     summary: &'static str,
     description: &'static str,
 }
 
-pub(super) const PACKAGES: [Recipe; 2] = [
-    Recipe {
+pub(super) const PACKAGES: [PackageRecipe; 2] = [
+    PackageRecipe {
         name: "gm-sidecar",
         depends: &["nftables"],
-        summary: "member of GET VPN groups",
-        description: "Encrypts the traffic of this host, and of those behind it, with the keys of a group.",
+        summary: "GET VPN group member",
+        description: "Encrypts the traffic of this host and the hosts behind it with group keys.",
     },
-    Recipe {
+    PackageRecipe {
         name: "keyserver",
         depends: &[],
-        summary: "key server of GET VPN groups",
-        description: "Gives policy and keys to the members of groups, together with other key servers.",
+        summary: "GET VPN key server",
+        description: "Distributes policy and keys to group members, together with other key servers.",
     },
 ];
 
-impl Recipe {
+impl PackageRecipe {
     /// Writes the package into `directory`.
-    pub(super) fn write(&self, build: &Build<'_>, directory: &Path) -> Result<()> {
-        let (name, architecture) = (self.name, build.system.architecture.name());
+    pub(super) fn write(&self, build: &BuildInputs<'_>, directory: &Path) -> Result<()> {
+        let (name, architecture) = (self.name, build.sysroot.architecture.name());
         let tree = self.tree(build)?;
-        let place = tempfile::tempdir()?;
-        let unpacked = place.path().join("all");
+        let temp_dir = tempfile::tempdir()?;
+        let unpacked = temp_dir.path().join("all");
         let packed = pack(&tree)?;
         let mut archive = tar::Archive::new(packed.as_slice());
         archive.set_preserve_permissions(true);
         archive.unpack(&unpacked)?;
         run(Command::new("dpkg-deb")
             .args(["--build", "--root-owner-group"])
-            // The same content gives the same package.
+            // Fix the timestamps to make the package reproducible.
             .env("SOURCE_DATE_EPOCH", "0")
             .arg(&unpacked)
             .arg(directory.join(format!("{name}_{}_{architecture}.deb", build.tag))))?;
         Ok(())
     }
 
-    /// Everything in the package, and below `DEBIAN` what is about it.
-    fn tree(&self, build: &Build<'_>) -> Result<Tree> {
+    /// Returns the package's files, including the control files under `DEBIAN`.
+    fn tree(&self, build: &BuildInputs<'_>) -> Result<Tree> {
         let name = self.name;
-        let program = build.programs.join(name);
-        let own = root().join(name).join("package");
+        let program = build.bin_dir.join(name);
+        let package_dir = root().join(name).join("package");
         let mut depends: Vec<String> = self.depends.iter().map(|&name| name.to_owned()).collect();
-        let libraries = build.system.libraries(&program)?;
+        let libraries = build.sysroot.shared_libraries(&program)?;
         if !libraries.is_empty() {
             let packages = build
-                .system
-                .packages(libraries.keys().map(String::as_str))?;
+                .sysroot
+                .owning_packages(libraries.keys().map(String::as_str))?;
             depends.extend(packages.into_iter().map(|package| package.name));
         }
         let program = read(&program)?;
         let size = program.len().div_ceil(1024);
         let mut tree = Tree::from([
-            // Keys will lie there.
+            // Restrict `/etc/getvpn` to its owner, because it will hold keys.
             ("etc/getvpn".to_owned(), Entry::Directory(0o700)),
             (format!("usr/bin/{name}"), Entry::File(0o755, program)),
         ]);
         let unit = format!("{name}.service");
-        let control = self.control(build.system.architecture.name(), size, &depends);
+        let control = self.control(build.sysroot.architecture.name(), size, &depends);
         let mut add = |path: &str, mode, content| {
             tree.insert(path.to_owned(), Entry::File(mode, content));
         };
         add("DEBIAN/control", 0o644, control.into_bytes());
-        add("DEBIAN/postinst", 0o755, read(&own.join("postinst"))?);
-        add("DEBIAN/prerm", 0o755, read(&own.join("prerm"))?);
-        let service = read(&own.join(&unit))?;
+        add(
+            "DEBIAN/postinst",
+            0o755,
+            read(&package_dir.join("postinst"))?,
+        );
+        add("DEBIAN/prerm", 0o755, read(&package_dir.join("prerm"))?);
+        let service = read(&package_dir.join(&unit))?;
         add(&format!("usr/lib/systemd/system/{unit}"), 0o644, service);
         let (notices, licence) = (build.notices.into(), read(&root().join("LICENSE"))?);
         add(&format!("usr/share/doc/{name}/copyright"), 0o644, notices);
@@ -116,23 +121,24 @@ mod tests {
 
     use super::*;
     use crate::architecture::Architecture;
-    use crate::debian::System;
+    use crate::debian::Sysroot;
 
-    /// Any program is as good as ours for what is looked at here.
-    fn packed(recipe: &Recipe) -> (tempfile::TempDir, std::path::PathBuf) {
-        let place = tempfile::tempdir().expect("a directory");
-        std::fs::copy("/bin/true", place.path().join(recipe.name)).expect("a program");
-        let build = Build {
-            programs: place.path(),
-            system: &System::of(Architecture::host().expect("known")).expect("this machine"),
+    /// Builds and extracts a package, with `/bin/true` standing in for the real binary.
+    fn build_and_extract(recipe: &PackageRecipe) -> (tempfile::TempDir, std::path::PathBuf) {
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        std::fs::copy("/bin/true", temp_dir.path().join(recipe.name)).expect("a program");
+        let build = BuildInputs {
+            bin_dir: temp_dir.path(),
+            sysroot: &Sysroot::for_architecture(Architecture::host().expect("known"))
+                .expect("this machine"),
             notices: "notices\n",
             tag: "1",
             source: None,
             is_compressed: false,
         };
-        recipe.write(&build, place.path()).expect("a package");
-        let unpacked = place.path().join("unpacked");
-        let file = std::fs::read_dir(place.path())
+        recipe.write(&build, temp_dir.path()).expect("a package");
+        let unpacked = temp_dir.path().join("unpacked");
+        let file = std::fs::read_dir(temp_dir.path())
             .expect("a directory")
             .flatten();
         let file = file.map(|entry| entry.path());
@@ -141,27 +147,27 @@ mod tests {
             .arg("--raw-extract")
             .args([&file.expect("a package"), &unpacked]))
         .expect("dpkg reads it");
-        (place, unpacked)
+        (temp_dir, unpacked)
     }
 
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
-    fn a_package_has_the_program_that_its_unit_starts_and_overwrites_no_configuration() {
+    fn package_contains_unit_binary_and_no_config() {
         for recipe in &PACKAGES {
-            let (_place, files) = packed(recipe);
+            let (_temp_dir, files) = build_and_extract(recipe);
             let text = |path: &str| {
                 std::fs::read_to_string(files.join(path)).unwrap_or_else(|_| panic!("no {path}"))
             };
             let unit = text(&format!("usr/lib/systemd/system/{}.service", recipe.name));
-            let line = |begin: &str| {
+            let line = |prefix: &str| {
                 let mut lines = unit.lines();
-                let found = lines.find_map(|line| line.strip_prefix(begin));
-                found.unwrap_or_else(|| panic!("no {begin} in {unit}"))
+                let found = lines.find_map(|line| line.strip_prefix(prefix));
+                found.unwrap_or_else(|| panic!("no {prefix} in {unit}"))
             };
-            let started = line("ExecStart=/").split(' ').next().expect("a program");
-            let program = std::fs::metadata(files.join(started)).expect("the unit's program");
+            let exec_path = line("ExecStart=/").split(' ').next().expect("a program");
+            let program = std::fs::metadata(files.join(exec_path)).expect("the unit's program");
             assert_eq!(program.permissions().mode() & 0o777, 0o755);
-            // Without a configuration nothing starts, and none comes with the package.
+            // The unit starts only if a configuration file exists, and the package ships none.
             let configuration = line("ConditionPathExists=");
             assert!(
                 unit.contains(&format!("--config {configuration}")),
@@ -178,7 +184,7 @@ mod tests {
             );
             assert!(
                 control.contains("libc6"),
-                "what its libraries are from: {control}"
+                "the package should depend on libc6: {control}"
             );
             for script in ["postinst", "prerm"] {
                 let script = files.join("DEBIAN").join(script);
