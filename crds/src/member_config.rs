@@ -350,3 +350,7 @@ fn is_one_queue(queues: &u8) -> bool {
 pub fn default_tun_device() -> String {
     "getvpn0".to_owned()
 }
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `InvalidField`")]
+pub type Complaint = InvalidField;

@@ -21,3 +21,7 @@ pub use group_member::*;
 pub use migration::*;
 pub use pod_flow::*;
 pub use security_association::*;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `MAX_CONDITION_MESSAGE_LEN`")]
+pub const LONGEST_MESSAGE: usize = MAX_CONDITION_MESSAGE_LEN;

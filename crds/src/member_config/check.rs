@@ -23,10 +23,6 @@ pub struct InvalidField {
     pub problem: String,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `InvalidField`")]
-pub type Complaint = InvalidField;
-
 impl InvalidField {
     /// Creates a validation error for `field`.
     pub fn new(field: impl fmt::Display, problem: impl fmt::Display) -> Self {

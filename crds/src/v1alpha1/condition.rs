@@ -10,10 +10,6 @@ pub const NEVER_OBSERVED: i64 = -1;
 /// exceeds it.
 pub const MAX_CONDITION_MESSAGE_LEN: usize = 32_768;
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `MAX_CONDITION_MESSAGE_LEN`")]
-pub const LONGEST_MESSAGE: usize = MAX_CONDITION_MESSAGE_LEN;
-
 /// Returns [`NEVER_OBSERVED`], for use as a serde default.
 pub(crate) fn never_observed() -> i64 {
     NEVER_OBSERVED
