@@ -17,6 +17,15 @@
 //! A message is acted on only after its hash or signature has been verified. Invalid messages are
 //! dropped without a response.
 
+// No I/O and no clocks: see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    forbid(
+        clippy::disallowed_macros,
+        clippy::disallowed_methods,
+        clippy::disallowed_types
+    )
+)]
 #![warn(missing_docs)]
 
 pub mod crypto;

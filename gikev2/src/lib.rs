@@ -16,6 +16,15 @@
 //! cryptographic library generates them, because a signature scheme must never depend on the
 //! quality of a caller's random source.
 
+// No I/O and no clocks: see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    forbid(
+        clippy::disallowed_macros,
+        clippy::disallowed_methods,
+        clippy::disallowed_types
+    )
+)]
 #![warn(missing_docs)]
 
 pub mod crypto;

@@ -1,9 +1,7 @@
-//! `cargo xtask layers`: the direction of dependencies among crates and modules, and the purity of
-//! the cores.
-//!
-//! Reads `cargo metadata`, so it judges what cargo would build and not what a document says.
+//! `cargo xtask layers`: checks the direction of dependencies among crates and modules, and that
+//! the cores do no I/O.
 
-mod circles;
+mod cycles;
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -14,7 +12,7 @@ use cargo_metadata::{Metadata, MetadataCommand};
 use crate::root;
 use crate::sbom::normal_dependencies;
 
-/// Which workspace crates each crate may depend on. A crate that is not named here fails.
+/// The workspace crates that each crate may depend on. Every crate must be listed.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("crds", &[]),
     ("gikev2", &[]),
@@ -74,10 +72,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xtask", &["e2e-cluster", "processes"]),
 ];
 
-/// Crates that decide and never act.
-const PURE: &[&str] = &["gdoi", "gikev2", "gm-core", "keyserver-core"];
+/// Crates that must not use I/O, clocks or the operating system's entropy.
+const PURE: &[&str] = &[
+    "gdoi",
+    "gikev2",
+    "gm-core",
+    "keyserver-core",
+    "operator-core",
+];
 
-/// What a pure crate may not reach, and why.
+/// Attribute with which a pure crate enables the lists of `clippy.toml`, without whitespace.
+const PURITY_LINTS: &str = "#![cfg_attr(not(test),forbid(clippy::disallowed_macros,clippy::disallowed_methods,clippy::disallowed_types))]";
+
+/// Crates that a pure crate must not depend on, each with the reason.
 const IMPURE: &[(&str, &str)] = &[
     ("getrandom", "reads the operating system's random source"),
     ("hyper", "does network I/O"),
@@ -92,37 +99,37 @@ const IMPURE: &[(&str, &str)] = &[
     ("tracing-subscriber", "is a logging backend"),
 ];
 
-/// Checks the workspace that this program belongs to.
+/// Runs all checks and prints each violation.
 pub(crate) fn run() -> Result<()> {
     let metadata = MetadataCommand::new()
         .current_dir(root())
         .exec()
         .context("cargo metadata failed")?;
-    let mut faults = faults(&metadata)?;
-    faults.extend(unexplained()?);
+    let mut violations = check_crates(&metadata)?;
+    violations.extend(check_dependencies_page()?);
     for package in metadata.workspace_packages() {
         let sources = package.manifest_path.with_file_name("src");
-        let circles = circles::circles(sources.as_std_path())?.into_iter();
-        faults.extend(circles.map(|circle| format!("{}: {circle}", package.name)));
+        let cycles = cycles::find(sources.as_std_path())?.into_iter();
+        violations.extend(cycles.map(|cycle| format!("{}: {cycle}", package.name)));
     }
-    if faults.is_empty() {
+    if violations.is_empty() {
         println!(
-            "layers: {} crates, every dependency in the allowed direction, no circle",
+            "layers: {} crates, every dependency in the allowed direction, no cycle",
             ALLOWED.len()
         );
         return Ok(());
     }
-    for fault in &faults {
-        eprintln!("layers: {fault}");
+    for violation in &violations {
+        eprintln!("layers: {violation}");
     }
     bail!(
         "{} dependencies break the architecture (ARCHITECTURE.md, \"Layers\")",
-        faults.len()
+        violations.len()
     )
 }
 
-/// Third-party crates of the root table that `docs/explanation/dependencies.md` does not justify.
-fn unexplained() -> Result<Vec<String>> {
+/// Reports the third-party workspace dependencies that the dependencies page does not list.
+fn check_dependencies_page() -> Result<Vec<String>> {
     const PAGE: &str = "docs/explanation/dependencies.md";
     let manifest = std::fs::read_to_string(root().join("Cargo.toml"))?;
     let page = std::fs::read_to_string(root().join(PAGE))?;
@@ -140,39 +147,46 @@ fn unexplained() -> Result<Vec<String>> {
         .collect())
 }
 
-fn faults(metadata: &Metadata) -> Result<Vec<String>> {
+fn check_crates(metadata: &Metadata) -> Result<Vec<String>> {
     let resolve = metadata
         .resolve
         .as_ref()
         .context("cargo metadata resolved nothing")?;
 
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for id in &metadata.workspace_members {
         let from = metadata[id].name.as_str();
         let Some((_, allowed)) = ALLOWED.iter().find(|(member, _)| *member == from) else {
-            faults.push(format!(
+            violations.push(format!(
                 "{from} is not in the table of layers (xtask/src/layers.rs)"
             ));
             continue;
         };
-        for needed in normal_dependencies(&resolve[id]) {
-            let to = metadata[needed].name.as_str();
-            if metadata.workspace_members.contains(needed) && !allowed.contains(&to) {
-                faults.push(format!("{from} may not depend on {to}"));
+        for dependency in normal_dependencies(&resolve[id]) {
+            let to = metadata[dependency].name.as_str();
+            if metadata.workspace_members.contains(dependency) && !allowed.contains(&to) {
+                violations.push(format!("{from} may not depend on {to}"));
             }
         }
         if PURE.contains(&from) {
-            faults.extend(impure(from)?);
+            violations.extend(check_pure_dependencies(from)?);
+            let lib = metadata[id].manifest_path.with_file_name("src/lib.rs");
+            let source: String = std::fs::read_to_string(&lib)?.split_whitespace().collect();
+            if !source.contains(PURITY_LINTS) {
+                violations.push(format!("{lib} lacks the attribute {PURITY_LINTS}"));
+            }
+        } else if from.ends_with("-core") {
+            violations.push(format!("{from} is missing from PURE (xtask/src/layers.rs)"));
         }
     }
-    Ok(faults)
+    Ok(violations)
 }
 
-/// Every impure crate that `package` reaches with the features it asks for itself.
+/// Reports the crates of [`IMPURE`] that `package` depends on, directly or indirectly.
 ///
-/// `cargo metadata` joins the features of the whole workspace, so a random source that only a
-/// program switches on would show under a core too; `cargo tree -p` resolves the package alone.
-fn impure(package: &str) -> Result<Vec<String>> {
+/// This runs `cargo tree -p`, which resolves features for the package alone. `cargo metadata`
+/// unifies them across the workspace, and would report features that only a binary enables.
+fn check_pure_dependencies(package: &str) -> Result<Vec<String>> {
     let output = Command::new(env!("CARGO"))
         .current_dir(root())
         .args([
@@ -187,15 +201,15 @@ fn impure(package: &str) -> Result<Vec<String>> {
         );
     }
     let tree = String::from_utf8_lossy(&output.stdout);
-    let reached: BTreeSet<&str> = tree
+    let dependencies: BTreeSet<&str> = tree
         .lines()
         .filter_map(|line| line.split_whitespace().next())
         .collect();
     Ok(IMPURE
         .iter()
-        .filter(|(name, _)| reached.contains(name))
-        .map(|(name, why)| {
-            format!("{package} reaches {name}, which {why}: a pure crate may not (see `cargo tree -p {package} -i {name}`)")
+        .filter(|(name, _)| dependencies.contains(name))
+        .map(|(name, reason)| {
+            format!("the pure crate {package} depends on {name}, which {reason} (see `cargo tree -p {package} -i {name}`)")
         })
         .collect())
 }

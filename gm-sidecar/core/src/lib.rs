@@ -4,6 +4,16 @@
 //! (`sad`, `spd`, `esp`, `ip`) works in caller-provided buffers and reports every dropped packet
 //! with a [`DropReason`].
 
+// No I/O and no clocks: see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    forbid(
+        clippy::disallowed_macros,
+        clippy::disallowed_methods,
+        clippy::disallowed_types
+    )
+)]
+
 pub mod backlog;
 pub mod data_plane;
 pub mod delivery_queue;

@@ -14,6 +14,16 @@
 //! * [`registration`] authorises members and builds the policy and keys that they receive.
 //! * [`leadership`] selects the preferred primary.
 
+// No I/O and no clocks: see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    forbid(
+        clippy::disallowed_macros,
+        clippy::disallowed_methods,
+        clippy::disallowed_types
+    )
+)]
+
 pub mod audit;
 pub mod error;
 pub mod gdoi_policy;

@@ -6,6 +6,16 @@
 //! policy for the key servers. [`member_configuration`] converts a GroupMember into a member's
 //! configuration. [`injection`] injects the member into a pod.
 
+// No I/O and no clocks: see `clippy.toml`.
+#![cfg_attr(
+    not(test),
+    forbid(
+        clippy::disallowed_macros,
+        clippy::disallowed_methods,
+        clippy::disallowed_types
+    )
+)]
+
 pub mod association;
 pub mod bypass_pods;
 pub mod conditions;
