@@ -107,7 +107,7 @@ fn simulated_day_sends_plaintext_only_for_deny_rules() {
     assert!(day.coverage.member_restarts > 1);
     for bug in [InjectedBug::OpenMember, InjectedBug::WideDeny] {
         let violation = run_day(0, Some(bug)).expect_err("the injected bug must leak plaintext");
-        assert_eq!(violation.rule, Invariant::NothingInClear, "{violation}");
+        assert_eq!(violation.rule, Invariant::NoPlaintext, "{violation}");
     }
 }
 

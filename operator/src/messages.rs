@@ -24,7 +24,7 @@ pub(crate) fn for_reason(reason: Reason) -> &'static Message {
         Reason::ResourceRefused => &RESOURCE_REFUSED,
         Reason::SigningKeyNotReady => &SIGNING_KEY_NOT_READY,
         Reason::SigningKeyRotated => &SIGNING_KEY_ROTATED,
-        Reason::TrafficInClear => &TRAFFIC_IN_CLEAR,
+        Reason::TrafficInClear => &TRAFFIC_UNENCRYPTED,
     }
 }
 
@@ -55,7 +55,7 @@ runtime::messages! {
         cisco: "",
         kubernetes: "condition `Stalled` of the group",
     }
-    TRAFFIC_IN_CLEAR {
+    TRAFFIC_UNENCRYPTED {
         code: "TrafficInClear",
         severity: Warning,
         text: "no rule encrypts the traffic of some member pods",

@@ -348,29 +348,29 @@ pub fn cases() -> Vec<Case> {
     let packet = |name, prepare| Case::single_unit(name, "packet", prepare);
     let batch = |name, prepare| Case {
         name,
-        unit: "packet of a train",
+        unit: "packet of a GSO batch",
         units_per_iteration: u64::from(SEGMENTS_PER_BATCH),
         prepare,
     };
     vec![
-        batch("seal-train-all-features", || bench_seal_batch(ALL_FEATURES)),
-        batch("seal-train-bare", || bench_seal_batch(BASELINE)),
-        batch("seal-and-open-train-all-features", || {
+        batch("seal-batch-all-features", || bench_seal_batch(ALL_FEATURES)),
+        batch("seal-batch-bare", || bench_seal_batch(BASELINE)),
+        batch("seal-and-open-batch-all-features", || {
             bench_seal_and_open_batch(ALL_FEATURES)
         }),
-        batch("seal-and-open-train-bare", || {
+        batch("seal-and-open-batch-bare", || {
             bench_seal_and_open_batch(BASELINE)
         }),
-        batch("seal-and-open-train-100-rules", || {
+        batch("seal-and-open-batch-100-rules", || {
             bench_seal_and_open_batch(with_rules(ALL_FEATURES.rules))
         }),
-        batch("seal-and-open-train-seven-associations", || {
+        batch("seal-and-open-batch-seven-associations", || {
             bench_seal_and_open_batch(Features {
                 other_associations: ALL_FEATURES.other_associations,
                 ..BASELINE
             })
         }),
-        batch("seal-and-open-train-pseudotime", || {
+        batch("seal-and-open-batch-pseudotime", || {
             let anti_replay = AntiReplay {
                 sender_window: false,
                 ..ALL_FEATURES.anti_replay
@@ -380,7 +380,7 @@ pub fn cases() -> Vec<Case> {
                 ..BASELINE
             })
         }),
-        batch("seal-and-open-train-replay-bitmap", || {
+        batch("seal-and-open-batch-replay-bitmap", || {
             bench_seal_and_open_batch(Features {
                 anti_replay: AntiReplay::COUNTER,
                 ..BASELINE

@@ -78,8 +78,8 @@ fn fastest_round(rounds: &[f64]) -> f64 {
     rounds.iter().copied().fold(f64::INFINITY, f64::min)
 }
 
-/// Returns the time of the baseline case for `name`, for example of `seal-train-bare` for
-/// `seal-train-...`.
+/// Returns the time of the baseline case for `name`, for example of `seal-batch-bare` for
+/// `seal-batch-...`.
 fn find_baseline(results: &[(&str, f64)], name: &str) -> Option<f64> {
     results.iter().find_map(|&(other, nanoseconds)| {
         let kind = other.strip_suffix("bare")?;
@@ -99,9 +99,9 @@ mod tests {
     #[test]
     fn case_is_compared_with_matching_baseline() {
         let results = [
-            ("seal-train-bare", 1.0),
-            ("seal-and-open-train-bare", 2.0),
-            ("seal-and-open-train-pseudotime", 3.0),
+            ("seal-batch-bare", 1.0),
+            ("seal-and-open-batch-bare", 2.0),
+            ("seal-and-open-batch-pseudotime", 3.0),
             ("replay-check-and-accept", 4.0),
         ];
         let found = results.map(|(name, _)| find_baseline(&results, name));

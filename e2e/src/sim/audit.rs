@@ -31,7 +31,7 @@ pub enum Invariant {
     /// Applying a command has the same outcome on every key server.
     OneOutcome,
     /// Only packets that match an explicit deny rule are sent unencrypted.
-    NothingInClear,
+    NoPlaintext,
     /// No packet is sealed with an expired key.
     KeyInItsTime,
     /// An evicted member holds no key created after its eviction.
@@ -290,7 +290,7 @@ impl InvariantChecker {
             "unencrypted packet matches no deny rule: {}",
             hex::encode(packet)
         );
-        Err((Invariant::NothingInClear, details))
+        Err((Invariant::NoPlaintext, details))
     }
 
     /// Checks that an outgoing ESP packet has a unique nonce and uses a committed, unexpired key.

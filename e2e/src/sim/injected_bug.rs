@@ -39,7 +39,7 @@ impl InjectedBug {
             Self::SharedSenderId => &[Invariant::SenderIdOnce],
             Self::WireBeforeCommit | Self::TwoPrimaries => &[Invariant::CommitBeforeWire],
             Self::RolledBackDisk => &[Invariant::SenderIdOnce, Invariant::MessageIdOnce],
-            Self::OpenMember | Self::WideDeny => &[Invariant::NothingInClear],
+            Self::OpenMember | Self::WideDeny => &[Invariant::NoPlaintext],
             Self::StoppedClock => &[Invariant::KeyInItsTime],
             Self::DeafMember => &[Invariant::Converges],
             Self::EvictedKeepsKeys => &[Invariant::EvictedHoldsNothingNew],

@@ -121,7 +121,7 @@ fn openssl_verifies(
         .arg("-sigfile")
         .arg(file("signature", signature))
         .arg("-in")
-        .arg(file("octets", bytes))
+        .arg(file("bytes", bytes))
         .output()
         .expect("openssl starts");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned()

@@ -103,7 +103,7 @@ fn member_registering_after_key_server_suspension_reaches_existing_members() {
     let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
     let single_server = text.replace("replicas: 3", "replicas: 1");
     assert_ne!(single_server, text, "the example has three key servers");
-    let mut rig = Rig::up_from_yaml(&single_server, "standstill", Some(3)).expect("lab");
+    let mut rig = Rig::up_from_yaml(&single_server, "suspension", Some(3)).expect("lab");
     let directory = tempfile::tempdir().expect("directory");
     rig.kill("ks-0").expect("kill");
     let server = SuspendableKeyServer::start(&rig, directory.path());

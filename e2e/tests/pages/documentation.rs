@@ -8,7 +8,7 @@ use std::process::Command as Program;
 use clap::{Command, CommandFactory};
 use e2e_exposition as exposition;
 
-fn repo_root() -> PathBuf {
+pub(crate) fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .canonicalize()
@@ -16,7 +16,12 @@ fn repo_root() -> PathBuf {
 }
 
 /// Returns the path and text of every Markdown file that Git does not ignore.
-fn markdown_pages() -> Vec<(PathBuf, String)> {
+pub(crate) fn markdown_pages() -> Vec<(PathBuf, String)> {
+    read_files("*.md")
+}
+
+/// Returns the path and content of every file that matches `pattern` and that git does not ignore.
+pub(crate) fn read_files(pattern: &str) -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
         .current_dir(repo_root())
         .args([
@@ -24,7 +29,7 @@ fn markdown_pages() -> Vec<(PathBuf, String)> {
             "--cached",
             "--others",
             "--exclude-standard",
-            "*.md",
+            pattern,
         ])
         .output()
         .expect("git");
@@ -43,7 +48,7 @@ fn markdown_pages() -> Vec<(PathBuf, String)> {
 }
 
 /// Formats `path` relative to the repository root.
-fn relative_path(path: &Path) -> String {
+pub(crate) fn relative_path(path: &Path) -> String {
     path.strip_prefix(repo_root())
         .unwrap_or(path)
         .display()
@@ -76,7 +81,7 @@ fn code_blocks(text: &str, language: &str) -> Vec<(usize, String)> {
 }
 
 /// Returns Markdown text without its code blocks and inline code.
-fn strip_code(text: &str) -> String {
+pub(crate) fn strip_code(text: &str) -> String {
     let mut in_code_block = false;
     let mut prose = String::new();
     for line in text.lines() {
@@ -164,57 +169,6 @@ fn summary_lists_every_book_page() {
             relative_path(&path)
         );
     }
-}
-
-/// Returns the phrases that the "Words" table in CONTRIBUTING.md bans regardless of context.
-fn banned_phrases() -> Vec<String> {
-    let page = fs::read_to_string(repo_root().join("CONTRIBUTING.md")).expect("the rules");
-    let (_, list) = page.split_once("\n## Words\n").expect("the list");
-    let cells = list
-        .lines()
-        .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
-    let words: Vec<String> = cells
-        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
-        .map(str::to_owned)
-        .collect();
-    assert!(words.len() > 5, "{words:?}");
-    words
-}
-
-/// Returns the string literals of each source file. This covers log messages, the only output that
-/// no documentation page contains.
-fn string_literals() -> Vec<(PathBuf, String)> {
-    let listed = Program::new("git")
-        .current_dir(repo_root())
-        .args(["ls-files", "*/src/*.rs"])
-        .output()
-        .expect("git");
-    let listed = String::from_utf8(listed.stdout).expect("names");
-    let paths = listed.lines().map(|name| repo_root().join(name));
-    let sources = paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)));
-    let texts = sources.map(|(path, source)| {
-        let lines = source.lines().map(str::trim_start);
-        let code = lines.filter(|line| !line.starts_with("//"));
-        let quoted = code.flat_map(|line| line.split('"').skip(1).step_by(2));
-        (path, quoted.collect::<Vec<_>>().join("\n"))
-    });
-    texts.collect()
-}
-
-#[test]
-#[ignore = "needs git"]
-fn docs_and_messages_contain_no_banned_phrases() {
-    let words = banned_phrases();
-    let mut found = Vec::new();
-    let pages = markdown_pages()
-        .into_iter()
-        .map(|(path, text)| (path, strip_code(&text)));
-    for (path, text) in pages.chain(string_literals()) {
-        let text = text.replace('\n', " ").to_lowercase();
-        let used = words.iter().filter(|word| text.contains(word.as_str()));
-        found.extend(used.map(|word| format!("{}: {word}", relative_path(&path))));
-    }
-    assert_eq!(found, Vec::<String>::new());
 }
 
 #[test]

@@ -5,3 +5,4 @@ mod compatibility;
 mod conformance_page;
 mod documentation;
 mod file_encodings;
+mod words;

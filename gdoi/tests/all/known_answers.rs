@@ -121,7 +121,7 @@ fn verifies_acks_with_either_key_length_and_rejects_forgeries() {
             Identification::address([192, 0, 2, 2].into())
         );
         assert!(acknowledgement.verify(&kek()), "{name}");
-        *datagram.last_mut().expect("octets") ^= 1;
+        *datagram.last_mut().expect("bytes") ^= 1;
         let forged = acknowledgement::parse(&datagram).expect("well-formed");
         assert!(!forged.verify(&kek()), "{name}");
     }

@@ -233,7 +233,7 @@ fn ml_kem_agrees_with_an_independent_implementation() {
 
     let theirs = DecapsulationKey::generate(&ML_KEM_768).expect("a key");
     let public = theirs.encapsulation_key().expect("a key");
-    let public = public.key_bytes().expect("octets");
+    let public = public.key_bytes().expect("bytes");
     let (ciphertext, ours) =
         respond(method, public.as_ref(), &mut FixedEntropy(vec![9; 32])).expect("encapsulated");
     assert_eq!(ciphertext.len(), 1088);

@@ -79,7 +79,7 @@ impl PmtuListener {
         if let Some(report) = PathMtuReport::parse(packet)
             && report.quotes_own_packet(&self.shared.installed.load())
         {
-            tracing::debug!(destination = %report.destination, octets = report.mtu, "a router reported a path MTU");
+            tracing::debug!(destination = %report.destination, "octets" = report.mtu, "a router reported a path MTU");
             self.shared.publish_pmtu_report(report);
         }
     }

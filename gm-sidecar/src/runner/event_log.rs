@@ -185,7 +185,7 @@ fn log_member_event(event: &MemberEvent, left_out: u64) {
             bytes,
             limit,
             switches_early: ahead,
-        } => log_event!(message, group, %spi, octets = bytes, limit, ahead),
+        } => log_event!(message, group, %spi, "octets" = bytes, limit, ahead),
         MemberEventKind::DuplicateRekey
         | MemberEventKind::Excluded
         | MemberEventKind::KeysExpired

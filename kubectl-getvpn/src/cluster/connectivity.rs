@@ -49,7 +49,8 @@ pub struct Probe {
     /// Whether an encrypted response arrived; `None` if no probe was sent.
     pub answered: Option<bool>,
     /// Number of unencrypted probe and response packets; `None` if unknown.
-    pub in_clear: Option<u64>,
+    #[serde(rename = "inClear")]
+    pub unencrypted: Option<u64>,
     /// The reason why no response arrived.
     pub error: Option<String>,
 }
@@ -127,7 +128,7 @@ pub fn all_passed(probes: &[Probe]) -> bool {
 
 /// Returns the total number of unencrypted probe and response packets.
 pub fn count_plaintext_packets(probes: &[Probe]) -> u64 {
-    probes.iter().filter_map(|probe| probe.in_clear).sum()
+    probes.iter().filter_map(|probe| probe.unencrypted).sum()
 }
 
 /// Sends a probe matching `flow` to another member, or over TCP to a Service, and waits for the
@@ -138,7 +139,7 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
         to: to.to_owned(),
         by: None,
         answered: None,
-        in_clear: None,
+        unencrypted: None,
         error: Some("the group protects nothing between them".to_owned()),
     };
     let Some(flow) = flow else {
@@ -155,7 +156,7 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     };
     probe.by = Some(describe_flow(flow));
     probe.answered = Some(outcome.error.is_none());
-    probe.in_clear = outcome.clear;
+    probe.unencrypted = outcome.clear;
     probe.error = outcome.error;
     probe
 }
@@ -243,7 +244,7 @@ mod tests {
             to: "b".to_owned(),
             by: None,
             answered,
-            in_clear: plaintext,
+            unencrypted: plaintext,
             error: None,
         }
     }

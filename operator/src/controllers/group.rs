@@ -81,7 +81,7 @@ async fn clean_up(group: &GetVpnGroup, state: &ControllerState) -> Result<Action
     state.member_lists.update(&namespace, &name, None);
     state.remove_group_state(&namespace, &name);
     tracing::info!(
-        namespace = namespace,
+        namespace,
         group = name,
         "deleted the CAs of the deleted group"
     );

@@ -81,7 +81,7 @@ fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
     }
     let plaintext = measure_ping(&rig, "m-1", "m-2");
 
-    println!("encrypted {encrypted:?}, in clear {plaintext:?}");
+    println!("encrypted {encrypted:?}, unencrypted {plaintext:?}");
     // Routers decrement only the outer TTL, so the inner TTL shows only hops added by the members.
     assert_eq!(
         encrypted.time_to_live, 64,

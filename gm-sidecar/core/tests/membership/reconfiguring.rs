@@ -111,7 +111,7 @@ fn new_certificate_triggers_registration_and_keeps_keys() {
     let mut world = World::registered(1);
     let attempts = world.attempts.len();
     let mut new = settings(7, 1);
-    let mut key = hex::decode("302e020100300506032b657004220420").expect("octets");
+    let mut key = hex::decode("302e020100300506032b657004220420").expect("bytes");
     key.extend([7; 32]);
     new.credentials = Credentials::Certificate(CertificateCredentials {
         chain: vec![b"another".to_vec()],

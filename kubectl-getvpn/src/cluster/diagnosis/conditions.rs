@@ -3,7 +3,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use operator_core::association::ACCEPTED;
 use operator_core::conditions::{MIGRATED, READY, RECONCILING};
-use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_IN_CLEAR};
+use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_UNENCRYPTED};
 use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::selector::SELECTOR_MATCHES_NO_POD;
 use operator_core::group_member::status::{
@@ -39,7 +39,7 @@ const ERROR_TYPES: &[&str] = &[
     KEY_SERVERS_AVAILABLE,
     POLICY_ACCEPTED,
     ACCEPTED,
-    TRAFFIC_IN_CLEAR,
+    TRAFFIC_UNENCRYPTED,
 ];
 /// Reasons that are errors in a condition of any type.
 const ERROR_REASONS: &[&str] = &[KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE];

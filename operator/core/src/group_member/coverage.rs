@@ -16,7 +16,7 @@ use crate::lists::{join, join_truncated, sorted_unique};
 
 /// Condition type, present only while true: pods send unencrypted traffic without an explicit
 /// exemption.
-pub const TRAFFIC_IN_CLEAR: &str = "TrafficInClear";
+pub const TRAFFIC_UNENCRYPTED: &str = "TrafficInClear";
 /// Reason of the `TrafficInClear` condition: no permit rule covers any address of some pod.
 pub const NO_PERMIT_RULE: &str = "NoPermitRule";
 /// Reason of the `TrafficInClear` condition: permit rules cover only some addresses of each
@@ -148,7 +148,7 @@ pub fn unencrypted_traffic_condition(
         policy.name, rule.name, rule.source, rule.destination
     );
     Some(ConditionUpdate::new(
-        TRAFFIC_IN_CLEAR,
+        TRAFFIC_UNENCRYPTED,
         true,
         reason,
         message,

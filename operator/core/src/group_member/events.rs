@@ -3,7 +3,7 @@
 
 use crds::v1alpha1::GroupMemberStatus;
 
-use super::coverage::TRAFFIC_IN_CLEAR;
+use super::coverage::TRAFFIC_UNENCRYPTED;
 use super::pods::NODE_AGENT_UNAVAILABLE;
 use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
 use crate::conditions::{MIGRATION_FAILED, STALLED, find_transition};
@@ -25,7 +25,7 @@ pub fn transition_events(
     let not_injected = transition(REGISTERED, "False").filter(|condition| {
         [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
     });
-    let unencrypted = transition(TRAFFIC_IN_CLEAR, "True");
+    let unencrypted = transition(TRAFFIC_UNENCRYPTED, "True");
     // Events that differ only in their note are merged into one series, so distinct actions keep
     // these Events separate.
     [
@@ -66,7 +66,7 @@ mod tests {
             ConditionUpdate::new(STALLED, true, "InvalidReference", "no group"),
             ConditionUpdate::new(INJECTION_ALLOWED, false, "WebhookDisabled", "no label"),
             ConditionUpdate::new(REGISTERED, false, NO_SIDECAR, "2 pods"),
-            ConditionUpdate::new(TRAFFIC_IN_CLEAR, true, "NoPermitRule", "1 pod"),
+            ConditionUpdate::new(TRAFFIC_UNENCRYPTED, true, "NoPermitRule", "1 pod"),
         ];
         let expected = [
             (Reason::ResourceRefused, "InvalidReference: no group"),

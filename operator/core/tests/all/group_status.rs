@@ -313,7 +313,7 @@ fn signing_key_conflict_makes_group_not_ready() {
             ..status_inputs(&objects.groups[0], &observed)
         })
     };
-    let message = "another key of this label is in force".to_owned();
+    let message = "another key of this label is in effect".to_owned();
     let blocked = status_for(Some(("SecretConflict", message.clone())));
     let condition = find(&blocked.conditions, SIGNING_KEY_READY).expect("a condition");
     assert_eq!(

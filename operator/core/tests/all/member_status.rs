@@ -9,7 +9,7 @@ use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::conditions::{READY, find, time_from_millis};
 use operator_core::group_member::coverage::{
-    PodAddresses, TRAFFIC_IN_CLEAR, unencrypted_traffic_condition,
+    PodAddresses, TRAFFIC_UNENCRYPTED, unencrypted_traffic_condition,
 };
 use operator_core::group_member::pods::{
     MemberPod, belongs_to_member, count_outsiders, uninjected_pod_names,
@@ -639,14 +639,14 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         assert!(ready.message.contains(part), "{part}: {}", ready.message);
     }
     assert_eq!(
-        find(&conditions, TRAFFIC_IN_CLEAR).map(|it| it.status.as_str()),
+        find(&conditions, TRAFFIC_UNENCRYPTED).map(|it| it.status.as_str()),
         Some("True")
     );
     // With one address covered, the GroupMember is ready and the message lists the uncovered
     // address.
     let conditions = evaluate("10.0.0.0/8");
     let ready = find(&conditions, READY).expect("the condition exists");
-    let unencrypted = find(&conditions, TRAFFIC_IN_CLEAR).expect("the condition exists");
+    let unencrypted = find(&conditions, TRAFFIC_UNENCRYPTED).expect("the condition exists");
     assert_eq!(ready.status, "True");
     assert_eq!(unencrypted.reason, "AddressWithoutPermitRule");
     for condition in [ready, unencrypted] {

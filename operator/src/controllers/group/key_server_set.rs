@@ -380,7 +380,7 @@ async fn execute_step(
         RolloutStep::Replace { .. } => "Replace",
     };
     let (namespace, group) = (&inputs.namespace, &inputs.group);
-    tracing::info!(namespace, group, step = ?step, "rolling out key servers");
+    tracing::info!(namespace, group, ?step, "rolling out key servers");
     match step {
         RolloutStep::Done | RolloutStep::Wait(_) => {}
         RolloutStep::TransferLeadership(_) | RolloutStep::Remove(_) => {

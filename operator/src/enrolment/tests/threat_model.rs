@@ -150,7 +150,7 @@ fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
         "a chosen pod without a working sidecar" => with_own_token("bare"),
         "a pod whose member runs on its node, with its own token" => with_own_token("own-token"),
         "a pod that has ended" => with_own_token("ended"),
-        "a pod that was made again since its token" => with_own_token("again"),
+        "a pod that was recreated since its token" => with_own_token("again"),
         "a pod with a token for the API server" => {
             let audience = "https://kubernetes.default.svc";
             (Some(token("web-0", audience)), "web-0")

@@ -58,7 +58,7 @@ async fn is_served(
     let address = listener.local_addr().expect("an address");
     let (_sender, tls) = watch::channel(Arc::clone(&serving_credentials.webhook_tls));
     let (_trigger, shutdown) = Shutdown::manual();
-    let router = Router::new().fallback(async || "judged");
+    let router = Router::new().fallback(async || "evaluated");
     let serving = tokio::spawn(https::serve(ENDPOINT, listener, tls, router, shutdown));
 
     let mut roots = RootCertStore::empty();
@@ -85,7 +85,7 @@ async fn is_served(
     let write_result = stream.write_all(request).await;
     let read_result = stream.read_to_end(&mut response).await;
     serving.abort();
-    let served = String::from_utf8_lossy(&response).contains("judged");
+    let served = String::from_utf8_lossy(&response).contains("evaluated");
     assert!(
         served || write_result.is_err() || read_result.is_err(),
         "{response:?}"

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::conditions::MIGRATED;
-use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
+use operator_core::group_member::coverage::TRAFFIC_UNENCRYPTED;
 use operator_core::group_member::pods::is_finished_or_terminating;
 use operator_core::protection::DEFAULT_MEMBER;
 use runtime::clock;
@@ -143,7 +143,7 @@ pub(super) async fn check_all_registered(
     );
     // An existing group may have no rule for these pods.
     if let Some(found) = array_items(&status["conditions"])
-        .find(|it| it["type"] == TRAFFIC_IN_CLEAR && it["status"] == "True")
+        .find(|it| it["type"] == TRAFFIC_UNENCRYPTED && it["status"] == "True")
     {
         return Ok(Err(found["message"]
             .as_str()
