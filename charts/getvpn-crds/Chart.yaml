@@ -1,6 +1,6 @@
 apiVersion: v2
 name: getvpn-crds
-description: The custom resource definitions of getvpn alone, for clusters where somebody else installs the operator
+description: The getvpn CRDs, for clusters where the operator is installed separately
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -1,11 +1,11 @@
-# Values that a parent chart shares with all of its charts. This chart reads none of them.
+# Global values shared by a parent chart. Not used by this chart.
 global: {}
 
-# Read by a parent chart that has `condition: getvpn-crds.enabled`; this chart itself does not read it.
+# For a parent chart with `condition: getvpn-crds.enabled`. Not used by this chart.
 enabled: true
 
-# Keep the definitions, and with them every group, when the chart is uninstalled.
+# Keep the CRDs, and therefore all groups, when the chart is uninstalled.
 keep: true
 
-# Annotations added to each of them.
+# Annotations added to each CRD.
 annotations: {}

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: getvpn
-description: Group encrypted transport VPN for Kubernetes, the operator with its admission webhook and enrolment endpoint
+description: Kubernetes operator for Group Encrypted Transport VPN, including its admission webhook and enrolment endpoint
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -1,62 +1,63 @@
-# Values that a parent chart shares with all of its charts.
+# Global values, which a parent chart shares with its subcharts.
 global:
-  # Registry put in front of every image name, without a slash at its end.
+  # Registry prefix for all images, without a trailing slash.
   imageRegistry: ""
-  # The images are on every node already, and are never pulled. Without this, a new installation needs `imageRegistry`, or an own
-  # `repository` or `digest` for each image.
+  # Never pull images, because they are preloaded on every node. If false, a new installation requires `imageRegistry`,
+  # or a custom `repository` or `digest` for each image.
   imagesOnNodes: false
-  # Names of Secrets with credentials of the registry, such as `[{name: registry}]`, for the operator and key servers. They
-  # are needed in the operator's namespace and in that of every group.
+  # Image pull Secrets for the operator and key servers, such as `[{name: registry}]`. The Secrets must exist in the
+  # operator's namespace and in each group's namespace.
   imagePullSecrets: []
 
-# Read by a parent chart that has `condition: getvpn.enabled`; this chart itself does not read it.
+# For a parent chart with `condition: getvpn.enabled`. Not used by this chart.
 enabled: true
 
 # Custom resource definitions.
 crds:
-  # Install them with this chart. Disable this if the chart `getvpn-crds` or another tool installs them.
+  # Install the CRDs with this chart. Disable this if the `getvpn-crds` chart or another tool installs them.
   enabled: true
-  # Keep them, and with them every group, when the chart is uninstalled.
+  # Keep the CRDs, and therefore all groups, when the chart is uninstalled.
   keep: true
-  # Annotations added to each of them.
+  # Annotations added to each CRD.
   annotations: {}
 
-# Namespaces the operator serves. Empty for all: it then gets a ClusterRole. With a list it gets a Role in each of them, and
-# can read only GetVpnGroups in other namespaces.
+# Namespaces that the operator watches. If empty, the operator watches all namespaces and gets a ClusterRole. Otherwise
+# it gets a Role in each listed namespace and can read only GetVpnGroups elsewhere.
 watchNamespaces: []
 
-# Permissions.
+# RBAC settings.
 rbac:
   # Create roles and bindings for the operator.
   create: true
-  # Include groups, associations and members in the cluster's roles `view`, `edit` and `admin`.
+  # Aggregate access to GetVpnGroups, SecurityAssociations and GroupMembers into the `view`, `edit` and `admin`
+  # ClusterRoles.
   aggregate: true
-  # Install admission policies that stop the operator's account from changing objects that do not belong to getvpn. Roles
-  # cannot restrict that.
+  # Install admission policies that stop the operator's service account from changing objects that do not belong to
+  # getvpn. RBAC cannot express this restriction.
   restrictOperator: true
 
 # Service account of the operator.
 serviceAccount:
-  # Create it.
+  # Create the service account.
   create: true
-  # Its name; `getvpn-operator` when empty.
+  # Service account name. Defaults to `getvpn-operator`, or to `default` if `create` is false.
   name: ""
-  # Annotations added to it.
+  # Annotations added to the service account.
   annotations: {}
 
-# The operator: controllers, admission webhook and enrolment endpoint in one program.
+# The operator, which runs the controllers, the admission webhook and the enrolment endpoint in one process.
 operator:
   # Number of pods. The leader reconciles; all pods serve the webhook and enrolments.
   replicas: 2
-  # Its image.
+  # Operator image.
   image:
-    # Name without registry and tag.
+    # Image repository, without registry or tag.
     repository: getvpn/operator
-    # Tag; the chart's `appVersion` when empty.
+    # Image tag. Defaults to the chart's `appVersion`.
     tag: ""
-    # Digest such as `sha256:…`; wins over the tag.
+    # Image digest, such as `sha256:…`. Overrides the tag.
     digest: ""
-    # When the kubelet pulls it.
+    # Image pull policy.
     pullPolicy: IfNotPresent
   # Resource requests and limits.
   resources:
@@ -65,186 +66,189 @@ operator:
       memory: 64Mi
     limits:
       memory: 256Mi
-  # What is logged: `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,operator=debug`.
+  # Log level: `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,operator=debug`.
   logLevel: info
   # Log format: `json` or `text`.
   logFormat: json
-  # Objects of one kind that are reconciled at the same time, 1 to 64.
+  # Maximum number of concurrent reconciles per resource kind, 1 to 64.
   maxConcurrentReconciles: 8
-  # Seconds after which another pod becomes the leader when the leader has disappeared, 5 to 300.
+  # Leader election lease duration in seconds, 5 to 300. Another pod takes over this long after the leader fails.
   leaseDurationSeconds: 15
-  # What happens to groups that use a key server image that is not admitted below, a Secret whose certificate is not for
-  # their key servers, or their own authority without `subjects`. `enabled`: they are refused. `disabled`: they are served,
-  # and their condition says it. `auto`: they are refused where getvpn was first installed by a version with this value.
+  # Whether to reject groups that use a key server image not allowed by `keyServer.admittedImages`, a Secret whose
+  # certificate is not for their key servers, or their own CA without `subjects`. `enabled` rejects such groups.
+  # `disabled` serves them and reports the problem in a condition. `auto` rejects them only if getvpn was first
+  # installed at a version that has this setting.
   restrictGroups: auto
-  # Arguments added to the program's.
+  # Extra command-line arguments for the operator.
   extraArgs: []
-  # Labels added to the pods.
+  # Labels added to the operator pods.
   podLabels: {}
-  # Annotations added to the pods.
+  # Annotations added to the operator pods.
   podAnnotations: {}
-  # Labels a node must have.
+  # Node selector for the operator pods.
   nodeSelector: {}
-  # Taints that the pods tolerate.
+  # Tolerations for the operator pods.
   tolerations: []
-  # Scheduling rules. Empty: the pods go to different zones where possible.
+  # Affinity for the operator pods. If empty, the pods prefer different zones.
   affinity: {}
-  # How the pods are spread. Empty: over nodes where possible.
+  # Topology spread constraints for the operator pods. If empty, the pods prefer different nodes.
   topologySpreadConstraints: []
-  # Priority class of the pods; the cluster's default when empty.
+  # Priority class of the operator pods. If empty, the cluster's default applies.
   priorityClassName: ""
-  # How many pods may be down at a time.
+  # PodDisruptionBudget for the operator.
   podDisruptionBudget:
     # Create a PodDisruptionBudget.
     enabled: true
-    # Pods that may be down at a time.
+    # Maximum number of unavailable operator pods.
     maxUnavailable: 1
-    # `AlwaysAllow` lets a drain remove pods that are not ready anyway.
+    # Eviction policy for unhealthy pods. `AlwaysAllow` lets a node drain evict pods that are not ready.
     unhealthyPodEvictionPolicy: AlwaysAllow
 
-# Image of the key servers, unless a group names another. How they behave is in the GetVpnGroup.
+# Key server image settings. All other key server settings are in the GetVpnGroup.
 keyServer:
-  # The image.
+  # Default key server image, used unless a group specifies its own.
   image:
-    # Name without registry and tag.
+    # Image repository, without registry or tag.
     repository: getvpn/keyserver
-    # Tag; the chart's `appVersion` when empty.
+    # Image tag. Defaults to the chart's `appVersion`.
     tag: ""
-    # Digest such as `sha256:…`; wins over the tag.
+    # Image digest, such as `sha256:…`. Overrides the tag.
     digest: ""
-  # Repositories of images that groups may name instead, such as `registry.example/keyserver`; `*` for any.
+  # Other image repositories that groups may use, such as `registry.example/keyserver`. `*` allows any repository.
   admittedImages: []
 
-# Image of the sidecar. How it behaves is in the GroupMember.
+# Sidecar image settings. All other member settings are in the GroupMember.
 groupMember:
-  # The image.
+  # Image of the sidecar and the node agent.
   image:
-    # Name without registry and tag.
+    # Image repository, without registry or tag.
     repository: getvpn/gm-sidecar
-    # Tag; the chart's `appVersion` when empty.
+    # Image tag. Defaults to the chart's `appVersion`.
     tag: ""
-    # Digest such as `sha256:…`; wins over the tag.
+    # Image digest, such as `sha256:…`. Overrides the tag.
     digest: ""
 
-# How pods get their sidecar.
+# Sidecar injection.
 injection:
-  # `Webhook`: the operator adds it when a pod is created. `Manual`: no webhook is registered; you add the sidecar to your
-  # manifests, as docs/how-to/install-with-helm.md shows.
+  # Injection mode. With `Webhook`, the operator injects the sidecar when a pod is created. With `Manual`, no webhook is
+  # registered and you add the sidecar to your manifests; see docs/how-to/install-with-helm.md.
   mode: Webhook
-  # What happens to a new pod in a namespace with injection while the webhook does not answer. `Fail`: it is not created, and
-  # its controller retries. `Ignore`: it is created without a sidecar, unless the policy below refuses it.
+  # Failure policy for new pods in injection-enabled namespaces while the webhook is unavailable. `Fail` rejects the
+  # pod, and its controller retries. `Ignore` creates the pod without a sidecar, unless `injection.policy` rejects it.
   failurePolicy: Fail
-  # Where the sidecar's TUN device comes from. `HostPath`: the node's `/dev/net/tun` is mounted. `Runtime`: the container
-  # runtime provides it, for example by CDI. Anything else: the resource of a device plugin, such as `example.com/tun`.
-  # With the last two the sidecar needs no hostPath volume.
+  # Source of the sidecar's TUN device. `HostPath` mounts the node's `/dev/net/tun`. `Runtime` relies on the container
+  # runtime, for example through CDI. Any other value names a device plugin resource, such as `example.com/tun`. Only
+  # `HostPath` needs a hostPath volume.
   tunDevice: HostPath
-  # ConfigMap in the operator's namespace whose entry `ca.crt` has the authorities of the API server's client certificate.
-  # With it the webhook accepts no other client; the API server needs a certificate for it in its `AdmissionConfiguration`
-  # first. Empty: the webhook accepts every client.
+  # ConfigMap in the operator's namespace whose `ca.crt` key holds the CA bundle for the API server's client
+  # certificate. If set, the webhook rejects all other clients, so first configure that certificate in the API server's
+  # `AdmissionConfiguration`. If empty, the webhook accepts any client.
   clientAuthorityConfigMap: ""
-  # Seconds the API server waits for the webhook.
+  # Timeout in seconds for the API server's calls to the webhook.
   timeoutSeconds: 5
-  # Expressions added to the selector of namespaces. Namespaces without the label `getvpn.dev/injection`,
-  # `kube-*` and the operator's own are never included.
+  # Extra `matchExpressions` for the namespace selector. The selector always excludes `kube-*`, the operator's namespace
+  # and namespaces without the `getvpn.dev/injection` label.
   extraNamespaceExpressions: []
-  # A ValidatingAdmissionPolicy that refuses pods that should have a sidecar and have none.
+  # ValidatingAdmissionPolicy that rejects pods that are missing a required sidecar.
   policy:
-    # Install it.
+    # Install the admission policy.
     enabled: true
 
-# Agents on the nodes: they run the members of pods whose GroupMember has `placement: Node`.
+# Node agents, which run the members for pods whose GroupMember has `placement: Node`.
 nodeAgent:
-  # Install them. `watchNamespaces` must be empty, and the operator's namespace must admit Pod Security `privileged`.
+  # Install the node agent DaemonSet. `watchNamespaces` must be empty, and the operator's namespace must allow Pod
+  # Security `privileged`.
   enabled: false
-  # Directory of the nodes with the configurations of their network plugins.
+  # CNI configuration directory on the nodes.
   networkConfigurations: /etc/cni/net.d
-  # Directory of the nodes with the programs of these plugins.
+  # CNI plugin binary directory on the nodes.
   networkPlugins: /opt/cni/bin
-  # Resource requests and limits. All members of a node run in this one container: each idle one needs about 2.5 MiB.
+  # Resource requests and limits. All members on a node run in the agent's container, and each idle member needs about
+  # 2.5 MiB.
   resources:
     requests:
       cpu: 50m
       memory: 64Mi
-  # Labels a node must have. Pods with such members run on no other nodes.
+  # Node selector for the agents. Pods with `placement: Node` can run only on matching nodes.
   nodeSelector: {}
-  # Taints that the agents tolerate; all by default.
+  # Tolerations for the agents. The default tolerates all taints.
   tolerations:
     - operator: Exists
 
 # Ports the operator listens on.
 ports:
-  # Admission webhook. The API server connects to it; 10250 is open from control planes to nodes on most clusters.
+  # Admission webhook port. Most clusters already allow the control plane to reach nodes on port 10250.
   webhook: 10250
-  # Enrolment of members.
+  # Member enrolment port.
   enrolment: 10251
-  # Probes and metrics.
+  # Health probe and metrics port.
   metrics: 8080
 
-# Objects for Prometheus and Grafana.
+# Prometheus and Grafana integration.
 metrics:
-  # PodMonitors for key servers and members in the namespaces served.
+  # PodMonitors for key servers and members in the watched namespaces.
   podMonitor:
-    # Create them.
+    # Create the PodMonitors.
     enabled: false
-    # Labels added, for example those your Prometheus selects.
+    # Labels added to the PodMonitors, for example to match your Prometheus selector.
     labels: {}
-    # Time between scrapes.
+    # Scrape interval.
     interval: 30s
   # ServiceMonitor for the operator.
   serviceMonitor:
-    # Create it.
+    # Create the ServiceMonitor.
     enabled: false
-    # Labels added.
+    # Labels added to the ServiceMonitor.
     labels: {}
-    # Time between scrapes.
+    # Scrape interval.
     interval: 30s
-  # Alerts.
+  # Prometheus alerting rules.
   prometheusRule:
     # Create the PrometheusRule.
     enabled: false
-    # Labels added.
+    # Labels added to the PrometheusRule.
     labels: {}
-    # Where the pages of docs/how-to/runbooks are published. Empty: `runbook_url` is the path in the repository.
+    # Base URL at which docs/how-to/runbooks is published. If empty, `runbook_url` is the path in the repository.
     runbookBaseURL: ""
   # Grafana dashboard in a ConfigMap.
   dashboard:
     # Create the ConfigMap.
     enabled: false
-    # Labels by which Grafana's sidecar finds it.
+    # Labels that Grafana's sidecar uses to discover the ConfigMap.
     labels:
       grafana_dashboard: "1"
-    # Namespace; the release's when empty.
+    # Namespace of the ConfigMap. Defaults to the release namespace.
     namespace: ""
-  # Configuration for kube-state-metrics in a ConfigMap: conditions and counts of the resources as metrics.
+  # ConfigMap that configures kube-state-metrics to export the conditions and counts of getvpn resources.
   kubeStateMetrics:
     # Create the ConfigMap.
     enabled: false
-    # Namespace; the release's when empty.
+    # Namespace of the ConfigMap. Defaults to the release namespace.
     namespace: ""
 
-# Traces of the operator, its key servers and its sidecars, by OpenTelemetry's protocol OTLP over HTTP.
+# OpenTelemetry tracing (OTLP over HTTP) for the operator, key servers and sidecars.
 traces:
-  # Collector, such as `http://otel-collector.observability:4318`. Empty: no traces are sent.
+  # Collector URL, such as `http://otel-collector.observability:4318`. If empty, no traces are sent.
   endpoint: ""
-  # ConfigMap whose entry `ca.crt` has the authorities of the collector's certificate, in the operator's namespace and in that of
-  # every group. Empty: the public authorities are trusted.
+  # ConfigMap whose `ca.crt` key holds the CA bundle for the collector's certificate. It must exist in the operator's
+  # namespace and in each group's namespace. If empty, the public CAs are trusted.
   authoritiesConfigMap: ""
 
-# NetworkPolicies for the operator. Those of key servers belong to their group, and the operator makes them.
+# NetworkPolicy for the operator. The operator creates the key servers' NetworkPolicies as part of each group.
 networkPolicy:
-  # Create it.
+  # Create the NetworkPolicy.
   enabled: false
-  # Peers that may scrape metrics, as in a NetworkPolicy; all when empty.
+  # NetworkPolicy peers that may scrape metrics. If empty, all peers may.
   metricsFrom: []
 
-# `helm test`.
+# Settings for `helm test`.
 tests:
-  # Create the test.
+  # Include the test pod.
   enabled: true
 
 # Labels added to every object.
 commonLabels: {}
 # Annotations added to every object.
 commonAnnotations: {}
-# Objects added as they are, each a map or a text; texts are templates.
+# Extra manifests to install. Each item is a map, which is used unchanged, or a string, which is rendered as a template.
 extraObjects: []

@@ -1,4 +1,4 @@
-{{/* Labels and annotations of a custom resource definition, ready to be indented by two. */}}
+{{/* Renders the labels and annotations of a CRD. Use with `nindent 2`. */}}
 {{- define "getvpn.crdMetadata" -}}
 labels:
   helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}

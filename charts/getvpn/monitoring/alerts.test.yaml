@@ -3,7 +3,7 @@ rule_files:
   - alerts.yaml
 evaluation_interval: 1m
 tests:
-  - name: a set of key servers without a primary is reported, also when none of them answers
+  - name: key servers without a primary alert, even if all of them are down
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{job="getvpn-key-servers", namespace="wan", key_servers="voice", pod="voice-ks-0"}
@@ -23,7 +23,7 @@ tests:
           - exp_labels: &dark { severity: critical, namespace: wan, key_servers: dark }
             exp_annotations: &dark-text
               summary: The key servers of wan/dark have no primary
-              description: There is no rekey. Members go on with the keys they hold, and new ones get the same until those end.
+              description: Rekeys have stopped. Existing and new members use the current keys until those keys expire.
               runbook_url: RUNBOOKS/no-primary.md
       - eval_time: 6m
         alertname: GetVpnNoPrimary
@@ -33,10 +33,10 @@ tests:
           - exp_labels: { severity: critical, namespace: wan, key_servers: voice }
             exp_annotations:
               summary: The key servers of wan/voice have no primary
-              description: There is no rekey. Members go on with the keys they hold, and new ones get the same until those end.
+              description: Rekeys have stopped. Existing and new members use the current keys until those keys expire.
               runbook_url: RUNBOOKS/no-primary.md
 
-  - name: key servers that are gone with their targets are reported while members of their groups are there
+  - name: missing key server targets alert while their groups still have members
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{job="getvpn-key-servers", namespace="wan", key_servers="lost", pod="lost-ks-0"}
@@ -47,12 +47,12 @@ tests:
         values: "1x5 stale"
       - series: getvpn_member_registered{job="getvpn-members", namespace="wan", pod="web-0", group="7"}
         values: "1x130"
-      # Deleted with its members.
+      # This group was deleted together with its members.
       - series: getvpn_keyserver_group_info{job="getvpn-key-servers", namespace="wan", key_servers="deleted", pod="deleted-ks-0", group="deleted", group_id="8"}
         values: "1x5 stale"
       - series: getvpn_member_registered{job="getvpn-members", namespace="wan", pod="web-1", group="8"}
         values: "1x5 stale"
-      # One of several is gone.
+      # Only one of several key servers has disappeared.
       - series: getvpn_keyserver_group_info{job="getvpn-key-servers", key_servers="fine", instance="ks-0:9445", group="fine", group_id="9"}
         values: "1x5 stale"
       - series: getvpn_keyserver_group_info{job="getvpn-key-servers", key_servers="fine", instance="ks-1:9445", group="fine", group_id="9"}
@@ -70,12 +70,12 @@ tests:
           - exp_labels: { severity: critical, namespace: wan, key_servers: lost }
             exp_annotations:
               summary: The key servers of wan/lost have no primary
-              description: There is no rekey. Members go on with the keys they hold, and new ones get the same until those end.
+              description: Rekeys have stopped. Existing and new members use the current keys until those keys expire.
               runbook_url: RUNBOOKS/no-primary.md
       - <<: *lost
         eval_time: 2h
 
-  - name: two of three reachable voters are just enough, three of five are, four of five are not reported
+  - name: quorum is at risk with two of three or three of five voters, but not with four of five
     interval: 1m
     input_series:
       - series: getvpn_keyserver_voters{state="reachable", namespace="wan", key_servers="three", pod="three-ks-0"}
@@ -99,11 +99,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, namespace: wan, key_servers: three }
             exp_annotations:
-              summary: One more lost key server of wan/three ends the quorum
-              description: The primary reaches 2 voting key servers, just enough.
+              summary: Losing one more key server of wan/three would break the quorum
+              description: The primary reaches 2 voting key servers, the minimum for a quorum.
               runbook_url: RUNBOOKS/quorum-at-risk.md
 
-  - name: a rekey is overdue when its time has passed at the primary; a secondary does not count
+  - name: an overdue rekey alerts on the primary but not on a secondary
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{namespace="wan", pod="voice-ks-0"}
@@ -127,7 +127,7 @@ tests:
           - exp_labels: { severity: warning, namespace: wan, pod: voice-ks-0, group: late }
             exp_annotations:
               summary: The next rekey of group wan/late is overdue
-              description: The primary, voice-ks-0, should have sent it already.
+              description: The primary, voice-ks-0, has not sent the scheduled rekey.
               runbook_url: RUNBOOKS/rekey-overdue.md
       - eval_time: 4m
         alertname: GetVpnTrafficKeyExpiresSoon
@@ -137,11 +137,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, namespace: wan, group: late }
             exp_annotations:
-              summary: Group wan/late has no key after 5m 0s
-              description: The rekey that should have come is overdue. When the last key ends, protected traffic stops.
+              summary: Group wan/late runs out of traffic keys in 5m 0s
+              description: The scheduled rekey is overdue. Protected traffic stops when the last key expires.
               runbook_url: RUNBOOKS/traffic-key-expires-soon.md
 
-  - name: keys that end are reported without a primary, too, and not for a key server that is cut off
+  - name: expiring keys alert even without a primary, but not for a partitioned key server
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{namespace="wan", pod="voice-ks-0"}
@@ -164,11 +164,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, namespace: wan, group: lost }
             exp_annotations:
-              summary: Group wan/lost has no key after 5m 0s
-              description: The rekey that should have come is overdue. When the last key ends, protected traffic stops.
+              summary: Group wan/lost runs out of traffic keys in 5m 0s
+              description: The scheduled rekey is overdue. Protected traffic stops when the last key expires.
               runbook_url: RUNBOOKS/traffic-key-expires-soon.md
 
-  - name: rekeys that end with silent members are reported when it happens more than once
+  - name: more than one unacknowledged rekey alerts
     interval: 10m
     input_series:
       - series: getvpn_rekey_total{result="silent_members", namespace="wan", key_servers="deaf", pod="deaf-ks-0"}
@@ -182,10 +182,10 @@ tests:
           - exp_labels: { severity: warning, namespace: wan, key_servers: deaf }
             exp_annotations:
               summary: Members of wan/deaf do not acknowledge rekeys
-              description: 30 rekeys of the last six hours ended with silent members.
+              description: 30 rekeys in the last six hours were not acknowledged by all members.
               runbook_url: RUNBOOKS/rekey-unacknowledged.md
 
-  - name: one rekey with silent members is none too many
+  - name: a single unacknowledged rekey does not alert
     interval: 30s
     input_series:
       - series: getvpn_rekey_total{result="silent_members", key_servers="main", instance="ks-0:9445"}
@@ -195,7 +195,7 @@ tests:
         alertname: GetVpnRekeyUnacknowledged
         exp_alerts: []
 
-  - name: the primary reports a group that can hardly take more members
+  - name: a nearly full group alerts on the primary
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{key_servers="main", instance="ks-0:9445"}
@@ -214,11 +214,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, key_servers: main, instance: "ks-0:9445", group: crowd }
             exp_annotations:
-              summary: Group crowd has 95% of the members it can have
-              description: When it is full, new members are refused and stay without keys.
+              summary: Group crowd has 95% of its maximum number of members
+              description: When the group is full, new members are rejected and get no keys.
               runbook_url: RUNBOOKS/group-nearly-full.md
 
-  - name: few Sender-IDs are reported by the primary
+  - name: a nearly exhausted Sender-ID space alerts on the primary
     interval: 1m
     input_series:
       - series: getvpn_keyserver_primary{namespace="wan", pod="voice-ks-0"}
@@ -238,10 +238,10 @@ tests:
           - exp_labels: { severity: warning, namespace: wan, pod: voice-ks-0, group: voice }
             exp_annotations:
               summary: Group wan/voice has 1.953% of its Sender-IDs left
-              description: When they are used up, the group starts a new epoch and every member registers again.
+              description: When the Sender-IDs are exhausted, the group starts a new epoch and every member registers again.
               runbook_url: RUNBOOKS/sender-space-low.md
 
-  - name: a volume that runs full is told of before the key server ends
+  - name: a nearly full volume alerts before the key server exits
     interval: 1m
     input_series:
       - series: getvpn_keyserver_volume_free_octets{namespace="wan", pod="voice-ks-0"}
@@ -259,10 +259,10 @@ tests:
           - exp_labels: { severity: warning, namespace: wan, pod: voice-ks-0 }
             exp_annotations:
               summary: The volume of key server wan/voice-ks-0 has 5% left
-              description: A key server that can write nothing ends. It starts again when there is room.
+              description: The key server exits if it cannot write to its volume, and starts again once space is available.
               runbook_url: RUNBOOKS/volume-nearly-full.md
 
-  - name: a member that does not answer is reported, and one outside of pods also when it is not found any more
+  - name: an unreachable member alerts, as does a non-pod member that disappears from service discovery
     interval: 1m
     input_series:
       - series: up{job="getvpn-members", namespace="wan", pod="web-0", instance="10.0.0.1:9446"}
@@ -283,13 +283,13 @@ tests:
           - &silent
             exp_labels: { severity: warning, job: getvpn-members, namespace: wan, pod: web-0, instance: "10.0.0.1:9446" }
             exp_annotations:
-              summary: Member wan/web-0 does not answer
-              description: Prometheus cannot read its metrics. If it does not run, nothing behind it takes part in its groups.
+              summary: Member wan/web-0 is unreachable
+              description: Prometheus cannot scrape the member. If the member is down, the hosts behind it cannot exchange group traffic.
               runbook_url: RUNBOOKS/member-down.md
           - exp_labels: { severity: warning, job: getvpn-members, instance: "gateway-1:9446" }
             exp_annotations:
-              summary: Member gateway-1:9446 does not answer
-              description: Prometheus cannot read its metrics. If it does not run, nothing behind it takes part in its groups.
+              summary: Member gateway-1:9446 is unreachable
+              description: Prometheus cannot scrape the member. If the member is down, the hosts behind it cannot exchange group traffic.
               runbook_url: RUNBOOKS/member-down.md
       - eval_time: 80m
         alertname: GetVpnMemberDown
@@ -314,10 +314,10 @@ tests:
           - exp_labels: { severity: warning, namespace: wan, group: "7" }
             exp_annotations:
               summary: 2 members in wan are not registered with group number 7
-              description: They drop the traffic that the group protects, and their pods wait. Where getvpn_member_exposed is 1, it goes unencrypted.
+              description: These members drop protected traffic, and their pods wait for registration. Where getvpn_member_exposed is 1, the traffic is sent unencrypted instead.
               runbook_url: RUNBOOKS/members-unregistered.md
 
-  - name: unencrypted packets that the kernel drops are reported, those before the first keys are not
+  - name: firewall drops of unencrypted packets alert, except before the first keys arrive
     interval: 1m
     input_series:
       - series: getvpn_member_guard_drops_total{namespace="wan", pod="web-0", rule="clear_inbound"}
@@ -330,11 +330,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, namespace: wan, pod: web-0, rule: clear_inbound }
             exp_annotations:
-              summary: Member wan/web-0 meets unencrypted protected traffic
-              description: The kernel drops 1 packets a second (clear_inbound). Somebody who should encrypt does not.
+              summary: Member wan/web-0 is dropping plaintext traffic that should be encrypted
+              description: The kernel drops 1 packets per second (clear_inbound). A sender is not encrypting traffic that the group policy protects.
               runbook_url: RUNBOOKS/clear-traffic.md
 
-  - name: gateways have no pods and are told apart all the same
+  - name: gateways without a pod label are identified by instance
     interval: 1m
     input_series:
       - series: getvpn_member_guard_drops_total{instance="gateway-1:9446", rule="clear_inbound"}
@@ -347,16 +347,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: "gateway-1:9446", rule: clear_inbound }
             exp_annotations:
-              summary: Member gateway-1:9446 meets unencrypted protected traffic
-              description: The kernel drops 1 packets a second (clear_inbound). Somebody who should encrypt does not.
+              summary: Member gateway-1:9446 is dropping plaintext traffic that should be encrypted
+              description: The kernel drops 1 packets per second (clear_inbound). A sender is not encrypting traffic that the group policy protects.
               runbook_url: RUNBOOKS/clear-traffic.md
           - exp_labels: { severity: warning, instance: "gateway-2:9446", rule: clear_inbound }
             exp_annotations:
-              summary: Member gateway-2:9446 meets unencrypted protected traffic
-              description: The kernel drops 2 packets a second (clear_inbound). Somebody who should encrypt does not.
+              summary: Member gateway-2:9446 is dropping plaintext traffic that should be encrypted
+              description: The kernel drops 2 packets per second (clear_inbound). A sender is not encrypting traffic that the group policy protects.
               runbook_url: RUNBOOKS/clear-traffic.md
 
-  - name: repeated and late packets are reported when they are more than a few
+  - name: replayed and late packets alert above a threshold
     interval: 1m
     input_series:
       - series: getvpn_member_drops_total{namespace="wan", pod="web-0", reason="replayed"}
@@ -375,19 +375,19 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, namespace: wan, pod: web-0 }
             exp_annotations:
-              summary: Member wan/web-0 drops 10 repeated packets a second
-              description: Packets arrive twice, or far later than others of the same sender.
+              summary: Member wan/web-0 drops 10 replayed packets per second
+              description: Packets are duplicated, or arrive much later than other packets from the same sender.
               runbook_url: RUNBOOKS/replay-drops-high.md
       - eval_time: 20m
         alertname: GetVpnPseudotimeDrift
         exp_alerts:
           - exp_labels: { severity: warning, namespace: wan, pod: late }
             exp_annotations:
-              summary: Member wan/late drops packets that are too old or ahead of time
-              description: 10 packets a second lie outside the group's window of pseudotime.
+              summary: Member wan/late drops packets whose timestamps are too old or in the future
+              description: 10 packets per second are outside the group's pseudotime anti-replay window.
               runbook_url: RUNBOOKS/pseudotime-drift.md
 
-  - name: sidecars of another version than the operator's are reported after a day
+  - name: version skew between sidecars and the operator alerts after a day
     interval: 1m
     input_series:
       - series: getvpn_operator_build_info{namespace="getvpn-system", version="0.2.0"}
@@ -405,11 +405,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: info, namespace: wan, version: "0.1.0" }
             exp_annotations:
-              summary: 1 members in wan run version 0.1.0, not the operator's
-              description: Sidecars change with their pods, which nobody restarts for them; gateways and VMs when somebody upgrades them.
+              summary: 1 members in wan run version 0.1.0, which differs from the operator's version
+              description: Sidecars are upgraded only when their pods are recreated, which is not automatic. Gateways and VMs must be upgraded manually.
               runbook_url: RUNBOOKS/member-version-skew.md
 
-  - name: without an operator to differ from, no version is another one
+  - name: version skew does not alert without operator metrics
     interval: 1m
     input_series:
       - series: getvpn_member_build_info{instance="gateway-1:9446", version="0.1.0"}
@@ -419,10 +419,10 @@ tests:
         alertname: GetVpnMemberVersionSkew
         exp_alerts: []
 
-  - name: a certificate is a warning when half of the time for its renewal is over, and critical after three quarters
+  - name: an unrenewed certificate is a warning after half of its renewal window and critical after three quarters
     interval: 1m
     input_series:
-      # Due since the beginning.
+      # Renewal has been due since the start of the test.
       - series: getvpn_certificate_expiry_timestamp_seconds{namespace="wan", pod="voice-ks-0", use="ike"}
         values: "12000x130"
       - series: getvpn_certificate_renewal_timestamp_seconds{namespace="wan", pod="voice-ks-0", use="ike"}
@@ -431,12 +431,12 @@ tests:
         values: "8400x130"
       - series: getvpn_certificate_renewal_timestamp_seconds{namespace="wan", pod="voice-ks-1", use="ike"}
         values: "0x130"
-      # Due for an hour, with a day left.
+      # Renewal has been due for an hour, and the certificate expires in a day.
       - series: getvpn_certificate_expiry_timestamp_seconds{namespace="wan", pod="voice-ks-0", use="admin"}
         values: "86400x130"
       - series: getvpn_certificate_renewal_timestamp_seconds{namespace="wan", pod="voice-ks-0", use="admin"}
         values: "3600x130"
-      # Good for an hour, and renewed three minutes after half of that.
+      # The certificate is valid for an hour and is renewed three minutes after the halfway point.
       - series: getvpn_certificate_expiry_timestamp_seconds{namespace="wan", pod="short-ks-0", use="ike"}
         values: "3600x32 5580x32 7560x32 9540x32"
       - series: getvpn_certificate_renewal_timestamp_seconds{namespace="wan", pod="short-ks-0", use="ike"}
@@ -450,21 +450,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, namespace: wan, pod: voice-ks-0, use: ike }
             exp_annotations:
-              summary: Certificate for ike of wan/voice-ks-0 ends in 1h 20m 0s
-              description: It should have been renewed. Half of the time for that is over.
+              summary: Certificate for ike of wan/voice-ks-0 expires in 1h 20m 0s
+              description: Certificate renewal is overdue, and half of the renewal window has passed.
               runbook_url: RUNBOOKS/certificate-expires-soon.md
           - exp_labels: { severity: warning, namespace: wan, pod: voice-ks-1, use: ike }
             exp_annotations:
-              summary: Certificate for ike of wan/voice-ks-1 ends in 20m 0s
-              description: It should have been renewed. Half of the time for that is over.
+              summary: Certificate for ike of wan/voice-ks-1 expires in 20m 0s
+              description: Certificate renewal is overdue, and half of the renewal window has passed.
               runbook_url: RUNBOOKS/certificate-expires-soon.md
           - exp_labels: { severity: critical, namespace: wan, pod: voice-ks-1, use: ike }
             exp_annotations:
-              summary: Certificate for ike of wan/voice-ks-1 ends in 20m 0s
-              description: It should have been renewed. Three quarters of the time for that are over.
+              summary: Certificate for ike of wan/voice-ks-1 expires in 20m 0s
+              description: Certificate renewal is overdue, and three quarters of the renewal window have passed.
               runbook_url: RUNBOOKS/certificate-expires-soon.md
 
-  - name: an operator that keeps failing, or writes too much, is reported
+  - name: persistent reconcile errors and excessive status writes alert
     interval: 1m
     input_series:
       - series: getvpn_operator_reconciles_total{kind="GetVpnGroup", outcome="Api"}
@@ -480,18 +480,18 @@ tests:
           - exp_labels: { severity: warning, kind: GetVpnGroup }
             exp_annotations:
               summary: The operator keeps failing to reconcile objects of kind GetVpnGroup
-              description: What you changed in them may not be in force.
+              description: Changes to these objects may not have been applied.
               runbook_url: RUNBOOKS/reconcile-errors.md
       - eval_time: 35m
         alertname: GetVpnStatusWriteStorm
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: The operator writes 10 statuses a second
-              description: It should write only what changed. The API server pays for it.
+              summary: The operator writes 10 status updates per second
+              description: The operator should write a status only when it changes. Excess writes put load on the API server.
               runbook_url: RUNBOOKS/status-write-storm.md
 
-  - name: a migration that does not complete is reported, and traffic with outsiders is not
+  - name: a stalled migration alerts, but traffic with outsiders does not
     interval: 1m
     input_series:
       - series: getvpn_operator_unencrypted_flows{direction="Outbound", reason="Migrating"}
@@ -507,5 +507,5 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations:
               summary: 4 flows between members are still unencrypted
-              description: A migration waits, is paused, or was rolled back.
+              description: A migration is waiting, is paused, or was rolled back.
               runbook_url: RUNBOOKS/members-unencrypted.md

@@ -1,5 +1,6 @@
-# Alerts. Each has a page in docs/how-to/runbooks; the chart puts its address in the place of RUNBOOKS.
-# Members and key servers outside of pods have neither `namespace` nor `pod`: `instance` tells them apart.
+# Prometheus alerting rules. Each alert has a runbook in docs/how-to/runbooks, and the chart replaces RUNBOOKS with the
+# base URL. Members and key servers outside Kubernetes have no `namespace` or `pod` label and are identified by
+# `instance`.
 groups:
   - name: getvpn-key-servers
     rules:
@@ -8,7 +9,7 @@ groups:
           sum by (namespace, key_servers) (
             getvpn_keyserver_primary{job="getvpn-key-servers"}
             or up{job="getvpn-key-servers"} * 0
-            # All of them are gone with their targets, and members of their groups are still there.
+            # Also fire if all key server targets have disappeared while their groups still have members.
             or (last_over_time(getvpn_keyserver_group_info[1d]) unless on (group_id) getvpn_keyserver_group_info) * 0
             and on (group_id) label_replace(getvpn_member_registered, "group_id", "$1", "group", "(.*)")
           ) == 0
@@ -17,7 +18,7 @@ groups:
           severity: critical
         annotations:
           summary: The key servers of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.key_servers }} have no primary
-          description: There is no rekey. Members go on with the keys they hold, and new ones get the same until those end.
+          description: Rekeys have stopped. Existing and new members use the current keys until those keys expire.
           runbook_url: RUNBOOKS/no-primary.md
       - alert: GetVpnQuorumAtRisk
         expr: |
@@ -30,8 +31,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: One more lost key server of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.key_servers }} ends the quorum
-          description: The primary reaches {{ $value }} voting key servers, just enough.
+          summary: Losing one more key server of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.key_servers }} would break the quorum
+          description: The primary reaches {{ $value }} voting key servers, the minimum for a quorum.
           runbook_url: RUNBOOKS/quorum-at-risk.md
       - alert: GetVpnRekeyOverdue
         expr: |
@@ -42,7 +43,7 @@ groups:
           severity: warning
         annotations:
           summary: The next rekey of group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} is overdue
-          description: The primary, {{ or $labels.pod $labels.instance }}, should have sent it already.
+          description: The primary, {{ or $labels.pod $labels.instance }}, has not sent the scheduled rekey.
           runbook_url: RUNBOOKS/rekey-overdue.md
       - alert: GetVpnTrafficKeyExpiresSoon
         expr: |
@@ -51,11 +52,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} has no key after {{ $value | humanizeDuration }}
-          description: The rekey that should have come is overdue. When the last key ends, protected traffic stops.
+          summary: Group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} runs out of traffic keys in {{ $value | humanizeDuration }}
+          description: The scheduled rekey is overdue. Protected traffic stops when the last key expires.
           runbook_url: RUNBOOKS/traffic-key-expires-soon.md
       - alert: GetVpnRekeyUnacknowledged
-        # Rounded: between two scrapes Prometheus estimates, and one would be a little more than one.
+        # Round the result, because `increase` extrapolates and would report a single rekey as slightly more than 1.
         expr: |
           round(sum by (namespace, key_servers) (
             increase(getvpn_rekey_total{result="silent_members"}[6h])
@@ -65,7 +66,7 @@ groups:
           severity: warning
         annotations:
           summary: Members of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.key_servers }} do not acknowledge rekeys
-          description: "{{ $value }} rekeys of the last six hours ended with silent members."
+          description: "{{ $value }} rekeys in the last six hours were not acknowledged by all members."
           runbook_url: RUNBOOKS/rekey-unacknowledged.md
       - alert: GetVpnSenderSpaceLow
         expr: |
@@ -76,7 +77,7 @@ groups:
           severity: warning
         annotations:
           summary: Group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} has {{ $value | humanizePercentage }} of its Sender-IDs left
-          description: When they are used up, the group starts a new epoch and every member registers again.
+          description: When the Sender-IDs are exhausted, the group starts a new epoch and every member registers again.
           runbook_url: RUNBOOKS/sender-space-low.md
       - alert: GetVpnGroupNearlyFull
         expr: |
@@ -86,8 +87,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} has {{ $value | humanizePercentage }} of the members it can have
-          description: When it is full, new members are refused and stay without keys.
+          summary: Group {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.group }} has {{ $value | humanizePercentage }} of its maximum number of members
+          description: When the group is full, new members are rejected and get no keys.
           runbook_url: RUNBOOKS/group-nearly-full.md
       - alert: GetVpnVolumeNearlyFull
         expr: getvpn_keyserver_volume_free_octets / getvpn_keyserver_volume_size_octets < 0.1
@@ -96,21 +97,22 @@ groups:
           severity: warning
         annotations:
           summary: The volume of key server {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} has {{ $value | humanizePercentage }} left
-          description: A key server that can write nothing ends. It starts again when there is room.
+          description: The key server exits if it cannot write to its volume, and starts again once space is available.
           runbook_url: RUNBOOKS/volume-nearly-full.md
   - name: getvpn-members
     rules:
       - alert: GetVpnMemberDown
         expr: |
           up{job="getvpn-members"} == 0
-          # Pods come and go. Of other members that service discovery finds no more, this tells for an hour.
+          # Also fire for an hour after a non-pod member disappears from service discovery. Pods are expected to
+          # disappear.
           or (last_over_time(up{job="getvpn-members", pod=""}[1h]) unless on (instance) up{job="getvpn-members"}) * 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} does not answer
-          description: Prometheus cannot read its metrics. If it does not run, nothing behind it takes part in its groups.
+          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} is unreachable
+          description: Prometheus cannot scrape the member. If the member is down, the hosts behind it cannot exchange group traffic.
           runbook_url: RUNBOOKS/member-down.md
       - alert: GetVpnMembersUnregistered
         expr: count by (namespace, group) (getvpn_member_registered == 0) > 0
@@ -119,7 +121,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} members{{ with $labels.namespace }} in {{ . }}{{ end }} are not registered with group number {{ $labels.group }}"
-          description: They drop the traffic that the group protects, and their pods wait. Where getvpn_member_exposed is 1, it goes unencrypted.
+          description: These members drop protected traffic, and their pods wait for registration. Where getvpn_member_exposed is 1, the traffic is sent unencrypted instead.
           runbook_url: RUNBOOKS/members-unregistered.md
       - alert: GetVpnClearTraffic
         expr: |
@@ -130,8 +132,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} meets unencrypted protected traffic
-          description: The kernel drops {{ $value | humanize }} packets a second ({{ $labels.rule }}). Somebody who should encrypt does not.
+          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} is dropping plaintext traffic that should be encrypted
+          description: The kernel drops {{ $value | humanize }} packets per second ({{ $labels.rule }}). A sender is not encrypting traffic that the group policy protects.
           runbook_url: RUNBOOKS/clear-traffic.md
       - alert: GetVpnReplayDropsHigh
         expr: |
@@ -142,8 +144,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} drops {{ $value | humanize }} repeated packets a second
-          description: Packets arrive twice, or far later than others of the same sender.
+          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} drops {{ $value | humanize }} replayed packets per second
+          description: Packets are duplicated, or arrive much later than other packets from the same sender.
           runbook_url: RUNBOOKS/replay-drops-high.md
       - alert: GetVpnPseudotimeDrift
         expr: |
@@ -154,26 +156,26 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} drops packets that are too old or ahead of time
-          description: "{{ $value | humanize }} packets a second lie outside the group's window of pseudotime."
+          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} drops packets whose timestamps are too old or in the future
+          description: "{{ $value | humanize }} packets per second are outside the group's pseudotime anti-replay window."
           runbook_url: RUNBOOKS/pseudotime-drift.md
       - alert: GetVpnMemberVersionSkew
         expr: |
           count by (namespace, version) (
             getvpn_member_build_info unless on (version) getvpn_operator_build_info
           ) > 0
-          # Where no operator is read, there is nothing to differ from.
+          # Fire only if the operator is scraped, because otherwise there is no version to compare with.
           and on () getvpn_operator_build_info
         for: 24h
         labels:
           severity: info
         annotations:
-          summary: "{{ $value }} members{{ with $labels.namespace }} in {{ . }}{{ end }} run version {{ $labels.version }}, not the operator's"
-          description: Sidecars change with their pods, which nobody restarts for them; gateways and VMs when somebody upgrades them.
+          summary: "{{ $value }} members{{ with $labels.namespace }} in {{ . }}{{ end }} run version {{ $labels.version }}, which differs from the operator's version"
+          description: Sidecars are upgraded only when their pods are recreated, which is not automatic. Gateways and VMs must be upgraded manually.
           runbook_url: RUNBOOKS/member-version-skew.md
   - name: getvpn-certificates
     rules:
-      # By the time between renewal and end, which is minutes for some certificates and months for others.
+      # The thresholds are relative to the time between renewal and expiry, which ranges from minutes to months.
       - alert: GetVpnCertificateExpiresSoon
         expr: |
           getvpn_certificate_expiry_timestamp_seconds - time()
@@ -182,8 +184,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Certificate for {{ $labels.use }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} ends in {{ $value | humanizeDuration }}
-          description: It should have been renewed. Half of the time for that is over.
+          summary: Certificate for {{ $labels.use }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}
+          description: Certificate renewal is overdue, and half of the renewal window has passed.
           runbook_url: RUNBOOKS/certificate-expires-soon.md
       - alert: GetVpnCertificateExpiresSoon
         expr: |
@@ -193,8 +195,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Certificate for {{ $labels.use }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} ends in {{ $value | humanizeDuration }}
-          description: It should have been renewed. Three quarters of the time for that are over.
+          summary: Certificate for {{ $labels.use }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}
+          description: Certificate renewal is overdue, and three quarters of the renewal window have passed.
           runbook_url: RUNBOOKS/certificate-expires-soon.md
   - name: getvpn-operator
     rules:
@@ -206,7 +208,7 @@ groups:
           severity: warning
         annotations:
           summary: The operator keeps failing to reconcile objects of kind {{ $labels.kind }}
-          description: What you changed in them may not be in force.
+          description: Changes to these objects may not have been applied.
           runbook_url: RUNBOOKS/reconcile-errors.md
       - alert: GetVpnStatusWriteStorm
         expr: sum(rate(getvpn_operator_status_writes_total[10m])) > 5
@@ -214,8 +216,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The operator writes {{ $value | humanize }} statuses a second
-          description: It should write only what changed. The API server pays for it.
+          summary: The operator writes {{ $value | humanize }} status updates per second
+          description: The operator should write a status only when it changes. Excess writes put load on the API server.
           runbook_url: RUNBOOKS/status-write-storm.md
       - alert: GetVpnMembersUnencrypted
         expr: max(getvpn_operator_unencrypted_flows{direction="Outbound", reason="Migrating"}) > 0
@@ -224,5 +226,5 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} flows between members are still unencrypted"
-          description: A migration waits, is paused, or was rolled back.
+          description: A migration is waiting, is paused, or was rolled back.
           runbook_url: RUNBOOKS/members-unencrypted.md

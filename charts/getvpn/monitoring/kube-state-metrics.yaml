@@ -21,19 +21,19 @@ spec:
                 reason: [reason]
               valueFrom: [status]
         - name: key_servers
-          help: Key servers asked for
+          help: Desired number of key servers
           each:
             type: Gauge
             gauge:
               path: [status, keyServers, replicas]
         - name: key_servers_ready
-          help: Key servers that serve
+          help: Number of ready key servers
           each:
             type: Gauge
             gauge:
               path: [status, keyServers, ready]
         - name: members_expected
-          help: Members there should be
+          help: Expected number of members
           each:
             type: Gauge
             gauge:
@@ -51,13 +51,13 @@ spec:
             gauge:
               path: [status, members, outdated]
         - name: last_rekey_timestamp_seconds
-          help: When the last rekey was sent
+          help: Time of the last rekey
           each:
             type: Gauge
             gauge:
               path: [status, keys, lastRekeyTime]
         - name: info
-          help: Facts of a group
+          help: Information about a group
           each:
             type: Info
             info:

@@ -1,4 +1,4 @@
-{{/* Labels of every object. */}}
+{{/* Labels common to all objects. */}}
 {{- define "getvpn.labels" -}}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/name: getvpn
@@ -11,7 +11,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- end }}
 
-{{/* Labels and annotations of an object without annotations of its own, ready to be indented by two. */}}
+{{/* Renders the common labels and annotations, for an object with no annotations of its own. Use with `nindent 2`. */}}
 {{- define "getvpn.metadata" -}}
 labels:
   {{- include "getvpn.labels" . | nindent 2 }}
@@ -21,14 +21,14 @@ annotations:
 {{- end }}
 {{- end }}
 
-{{/* Labels that select the operator's pods. They never change. */}}
+{{/* Selector labels of the operator pods. Selectors are immutable, so do not change these. */}}
 {{- define "getvpn.operatorSelector" -}}
 app.kubernetes.io/name: getvpn
 app.kubernetes.io/component: operator
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* Labels that select the agents of nodes. They never change. */}}
+{{/* Selector labels of the node agent pods. Selectors are immutable, so do not change these. */}}
 {{- define "getvpn.nodeAgentSelector" -}}
 app.kubernetes.io/name: getvpn
 app.kubernetes.io/component: node-agent
@@ -44,8 +44,8 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{/* "true" for an image that would come from Docker Hub, where the name `getvpn` is not the project's: (list root image). */}}
-{{- define "getvpn.isStranger" -}}
+{{/* Returns "true" if the image would come from `docker.io/getvpn`, which this project does not own. Takes (list root image). */}}
+{{- define "getvpn.pullsFromDockerHub" -}}
 {{- $global := (index . 0).Values.global }}
 {{- $image := index . 1 }}
 {{- if and (hasPrefix "getvpn/" $image.repository) (not (or $global.imageRegistry $global.imagesOnNodes $image.digest)) -}}
@@ -53,16 +53,16 @@ true
 {{- end }}
 {{- end }}
 
-{{/* When an image is pulled, given when it would be otherwise: (list root policy). */}}
+{{/* Returns `Never` if `global.imagesOnNodes` is set, and otherwise the given pull policy. Takes (list root policy). */}}
 {{- define "getvpn.pullPolicy" -}}
 {{- if (index . 0).Values.global.imagesOnNodes }}Never{{ else }}{{ index . 1 }}{{ end }}
 {{- end }}
 
-{{/* Full name of an image: (list root image). */}}
+{{/* Returns the full image reference. Takes (list root image). */}}
 {{- define "getvpn.image" -}}
 {{- $root := index . 0 }}
 {{- $image := index . 1 }}
-{{- if and $root.Release.IsInstall (include "getvpn.isStranger" .) }}
+{{- if and $root.Release.IsInstall (include "getvpn.pullsFromDockerHub" .) }}
 {{- fail "global.imageRegistry: name the registry that has getvpn's images, such as registry.example.com. If you have imported them into every node, set global.imagesOnNodes=true instead" }}
 {{- end }}
 {{- $name := $image.repository }}
@@ -76,7 +76,7 @@ true
 {{- end }}
 {{- end }}
 
-{{/* Namespaces with injection: those that ask for it, and never the cluster's own or the operator's. */}}
+{{/* Selects the namespaces that opt in to injection, excluding system namespaces and the operator's namespace. */}}
 {{- define "getvpn.namespaceSelector" -}}
 matchExpressions:
   - key: getvpn.dev/injection
@@ -102,7 +102,7 @@ matchExpressions:
   {{- end }}
 {{- end }}
 
-{{/* Labels and annotations of a custom resource definition, ready to be indented by two. */}}
+{{/* Renders the labels and annotations of a CRD. Use with `nindent 2`. */}}
 {{- define "getvpn.crdMetadata" -}}
 labels:
   {{- include "getvpn.labels" . | nindent 2 }}
@@ -117,9 +117,9 @@ annotations:
 {{- end }}
 
 {{/*
-Adds the defaults of values that earlier charts lack: `helm upgrade --reuse-values` replaces this chart's values.yaml with
-that of the installed chart. Every template that reads one of these values includes this first. Values of this chart are left
-alone, so that `null` still removes one.
+Fills in defaults for values that older charts lack, because `helm upgrade --reuse-values` uses the installed chart's
+values.yaml instead of this one. Every template that reads such a value must include this helper first. The helper does
+nothing when the current values.yaml is in use, so that `null` can still remove a value.
 */}}
 {{- define "getvpn.addDefaults" -}}
 {{- if not (and (hasKey .Values.rbac "restrictOperator") (hasKey .Values.injection "clientAuthorityConfigMap") (hasKey .Values.traces "authoritiesConfigMap")) }}
@@ -135,7 +135,7 @@ alone, so that `null` still removes one.
 {{- end }}
 {{- end }}
 
-{{/* The values that the first release lacks, unless their default is empty. */}}
+{{/* Non-empty defaults of the values added since the first release. */}}
 {{- define "getvpn.addedValues" -}}
 rbac:
   restrictOperator: true

@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# Who may talk to the operator. It may itself talk to anybody: the API server has no label to select it by.
+# Restricts ingress to the operator. Egress is unrestricted, because no label selector can match the API server.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -13,11 +13,11 @@ spec:
   policyTypes:
     - Ingress
   ingress:
-    # The API server calls from an address that no selector matches.
+    # Allow any source for the webhook, because no selector matches the API server's address.
     - ports:
         - port: {{ .Values.ports.webhook }}
           protocol: TCP
-    # Members of any namespace enrol; each has to prove which pod it is.
+    # Allow enrolment from any namespace. Each member must authenticate as its pod.
     - ports:
         - port: {{ .Values.ports.enrolment }}
           protocol: TCP

@@ -1,6 +1,6 @@
 {{- if .Values.injection.policy.enabled }}
-# Tells the operator whether the API server knows GroupMembers already. It asks for this Lease without having it made: until then
-# the question is refused.
+# Lets the operator detect when the API server's admission plugins have discovered the GroupMember CRD. The operator
+# creates the Lease `getvpn-definitions` as a dry run, which this policy rejects until the CRD is discovered.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -5,7 +5,7 @@ the operator manages its `caBundle`, so a rollback to a chart with fewer webhook
 */}}
 {{- range $value, $names := dict "enabled" (list "injection" "/mutate-pods") "protect" (list "protection" "/mutate-protected-pods") }}
 ---
-# The operator sets `caBundle` with its own field manager, so applying this again does not remove it.
+# The operator sets `caBundle` with its own field manager, so reapplying this manifest preserves the field.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
@@ -41,19 +41,19 @@ webhooks:
           operator: NotIn
           values:
             - disabled
-        # Key servers get no sidecar, and a lost one must come back while the operator is away.
+        # Key servers need no sidecar, and their pods must be replaceable while the operator is down.
         - key: getvpn.dev/role
           operator: NotIn
           values:
             - key-server
-    # Selectors cannot exclude names by their beginning.
+    # Exclude `kube-*` namespaces here, because label selectors cannot match a prefix.
     matchConditions:
       - name: not-of-the-cluster
         expression: "!request.namespace.startsWith('kube-')"
     failurePolicy: {{ $.Values.injection.failurePolicy }}
     matchPolicy: Equivalent
     reinvocationPolicy: IfNeeded
-    # It writes Events.
+    # The webhook creates Events, except in a dry run.
     sideEffects: NoneOnDryRun
     timeoutSeconds: {{ $.Values.injection.timeoutSeconds }}
 {{- end }}

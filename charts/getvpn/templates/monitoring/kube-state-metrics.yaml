@@ -1,6 +1,6 @@
 {{- with .Values.metrics.kubeStateMetrics }}
 {{- if .enabled }}
-# For kube-state-metrics: mount it and start it with `--custom-resource-state-config-file`.
+# Mount this ConfigMap into kube-state-metrics and pass the file with `--custom-resource-state-config-file`.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -36,13 +36,13 @@ spec:
         - targetLabel: job
           replacement: getvpn-{{ $role }}s
         {{- if eq $role "key-server" }}
-        # The group that has these key servers; they may serve others as well.
+        # Set `key_servers` to the group that owns the key servers. They may also serve other groups.
         - sourceLabels:
             - __meta_kubernetes_pod_label_getvpn_dev_group
           targetLabel: key_servers
         {{- end }}
     {{- if and (eq $role "member") $.Values.nodeAgent.enabled }}
-    # Members on nodes listen in their pods, which declare no port for it.
+    # Members run by a node agent listen on the pod's IP, but the pod spec declares no port for them.
     - path: /metrics
       interval: {{ $.Values.metrics.podMonitor.interval }}
       relabelings:
@@ -57,7 +57,7 @@ spec:
           targetLabel: __address__
           replacement: {{ quote $target }}
         {{- end }}
-        # One target for the pod, whatever containers it has.
+        # Drop the container label so that each pod is a single scrape target.
         - action: labeldrop
           regex: container
         - targetLabel: job

@@ -18,7 +18,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "getvpn.metadata" . | nindent 2 }}
 spec:
-  # A new agent takes the members over from the one before.
+  # Start the new agent before stopping the old one, so that the running members can be handed over.
   updateStrategy:
     rollingUpdate:
       maxSurge: 1
@@ -38,9 +38,10 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: getvpn-node-agent
-      # It asks whether its DaemonSet is there when it ends: the network plugin goes with the installation, and stays in an upgrade.
+      # On shutdown, the agent checks whether its DaemonSet still exists. It removes the CNI plugin on uninstall and
+      # keeps the plugin during an upgrade.
       automountServiceAccountToken: true
-      # To keep the connections of running pods open, it changes the node's connection tracking table. It listens on no port.
+      # The agent edits the node's conntrack table to keep the connections of running pods open. It listens on no port.
       hostNetwork: true
       enableServiceLinks: false
       priorityClassName: system-node-critical
@@ -79,7 +80,7 @@ spec:
             capabilities:
               drop:
                 - ALL
-              # The last one to enter the networks of pods; members do not have it.
+              # The agent needs SYS_ADMIN to enter pod network namespaces. Members run without that capability.
               add:
                 - NET_ADMIN
                 - NET_RAW
@@ -98,7 +99,7 @@ spec:
               mountPath: /host/cni/net.d
             - name: network-plugins
               mountPath: /host/cni/bin
-            # Container runtimes name it one way or the other.
+            # Container runtimes refer to network namespaces under either /run/netns or /var/run/netns.
             - name: networks
               mountPath: /run/netns
               mountPropagation: HostToContainer

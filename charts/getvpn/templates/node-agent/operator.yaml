@@ -1,8 +1,8 @@
 {{- include "getvpn.addDefaults" . -}}
 {{- if .Values.nodeAgent.enabled }}
 {{- if .Values.rbac.create }}
-# The operator says by a label which nodes have an agent, and by labels and annotations which running pods are members. It sets
-# the readiness gate of those pods in their status.
+# Lets the operator label nodes that have an agent, mark running pods as members with labels and annotations, and set
+# the readiness gate condition of those pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -29,7 +29,7 @@ subjects:
 {{- end }}
 {{- if .Values.rbac.restrictOperator }}
 ---
-# Roles cannot say which labels and annotations. This leaves the operator its own.
+# Limits the operator to getvpn's own labels and annotations, which RBAC cannot do.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

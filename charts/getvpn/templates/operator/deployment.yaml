@@ -7,7 +7,7 @@ metadata:
   {{- include "getvpn.metadata" . | nindent 2 }}
 spec:
   replicas: {{ .Values.operator.replicas }}
-  # A new pod answers the webhook before an old one goes.
+  # Start a new pod before stopping an old one, so that the webhook stays available.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -56,7 +56,7 @@ spec:
           image: {{ include "getvpn.image" (list . .Values.operator.image) }}
           imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image.pullPolicy) }}
           args:
-            # Kustomize overlays replace these two by their place.
+            # Keep the two image arguments first, because Kustomize overlays patch them by index.
             - --key-server-image={{ include "getvpn.image" (list . .Values.keyServer.image) }}
             - --sidecar-image={{ include "getvpn.image" (list . .Values.groupMember.image) }}
             {{- range .Values.keyServer.admittedImages }}
@@ -124,7 +124,7 @@ spec:
             - name: enrolment
               containerPort: {{ .Values.ports.enrolment }}
               protocol: TCP
-          # Requests arrive until every node knows that this pod goes; it answers them.
+          # Keep serving requests until the pod's endpoint removal has reached every node.
           lifecycle:
             preStop:
               sleep:
@@ -194,7 +194,8 @@ spec:
         {{- with .Values.operator.affinity }}
         {{- toYaml . | nindent 8 }}
         {{- else }}
-        # Zones are no constraint below: where nodes have no zone, the scheduler would leave all constraints out.
+        # Spread across zones with anti-affinity. With a zone spread constraint, the scheduler would ignore all spread
+        # constraints on nodes that have no zone label.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -216,7 +217,7 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "getvpn.operatorSelector" . | nindent 14 }}
-          # During a roll-out pods of the old version do not count.
+          # Ignore pods of the old revision during a rollout.
           matchLabelKeys:
             - pod-template-hash
         {{- end }}

@@ -11,6 +11,6 @@ metadata:
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-# Only the operator's pod spec asks for a token.
+# Pods that need the token enable automounting in their own spec.
 automountServiceAccountToken: false
 {{- end }}

@@ -1,4 +1,4 @@
-# The API server calls the webhook here.
+# Service through which the API server calls the admission webhook.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
       targetPort: webhook
       protocol: TCP
 ---
-# Members enrol here.
+# Service through which members enrol.
 apiVersion: v1
 kind: Service
 metadata:
@@ -33,7 +33,7 @@ spec:
       protocol: TCP
 {{- if .Values.metrics.serviceMonitor.enabled }}
 ---
-# Prometheus finds the operator's pods here.
+# Headless Service through which Prometheus discovers the operator pods.
 apiVersion: v1
 kind: Service
 metadata:

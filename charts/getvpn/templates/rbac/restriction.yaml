@@ -1,7 +1,7 @@
 {{- include "getvpn.addDefaults" . -}}
 {{- if .Values.rbac.restrictOperator }}
 {{- $account := printf "system:serviceaccount:%s:%s" .Release.Namespace (include "getvpn.serviceAccountName" .) }}
-# Roles allow the operator to change objects of some kinds, whatever their names. This leaves it those that are getvpn's.
+# RBAC lets the operator change any object of certain kinds. This policy limits it to objects that belong to getvpn.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -35,7 +35,7 @@ spec:
     - name: by-the-operator
       expression: request.userInfo.username == '{{ $account }}'
   variables:
-    # As it was and as it will be; the same twice where there is only one of them.
+    # The object before and after the request. On CREATE and DELETE, both variables refer to the same object.
     - name: before
       expression: "oldObject == null ? object : oldObject"
     - name: after
@@ -49,11 +49,11 @@ spec:
         && owner.apiVersion.startsWith('getvpn.dev/'))))
       message: "the account of getvpn's operator may only change objects of getvpn"
       reason: Forbidden
-    # The API server fills such a Secret with a token of that account.
+    # Kubernetes fills a Secret that has this annotation with a token for the named service account.
     - expression: >-
         !has(variables.after.metadata.annotations)
         || !('kubernetes.io/service-account.name' in variables.after.metadata.annotations)
-      message: "the account of getvpn's operator may not ask for tokens of other accounts"
+      message: "the account of getvpn's operator may not request tokens of other accounts"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -65,7 +65,7 @@ spec:
   policyName: getvpn-operator-changes-its-own
   validationActions: [Deny]
 ---
-# It creates getvpn's resources only for the label `getvpn.dev/injection=protect`.
+# Limits the operator to creating the custom resources that the namespace label `getvpn.dev/injection=protect` requires.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -87,7 +87,7 @@ spec:
         request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
         : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
         && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
-      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces that ask for it"
+      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -99,7 +99,7 @@ spec:
   policyName: getvpn-operator-protects-namespaces
   validationActions: [Deny]
 ---
-# Its StatefulSets run key servers: with an account that has no permissions, and without a way to the node.
+# Limits the operator's StatefulSets to what key servers need: a service account without permissions and no host access.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -123,7 +123,7 @@ spec:
     - expression: >-
         has(variables.pod.serviceAccountName) && variables.pod.serviceAccountName == object.metadata.name
         && has(variables.pod.automountServiceAccountToken) && !variables.pod.automountServiceAccountToken
-      message: "key servers run with the service account that has their name, and without its token"
+      message: "key servers must use the service account named after their StatefulSet and must not mount its token"
       reason: Forbidden
     - expression: >-
         !(has(variables.pod.hostNetwork) && variables.pod.hostNetwork) && !(has(variables.pod.hostPID) && variables.pod.hostPID)
@@ -132,7 +132,7 @@ spec:
         && (variables.pod.containers + (has(variables.pod.initContainers) ? variables.pod.initContainers : [])).all(container,
         !has(container.securityContext) || !has(container.securityContext.privileged)
         || !container.securityContext.privileged)
-      message: "key servers have nothing of their node: no host namespace, hostPath volume or privileged container"
+      message: "key servers may access nothing of their node: no host namespace, hostPath volume or privileged container"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,5 +1,5 @@
 {{- if .Values.rbac.create }}
-# What people may do with groups. With `rbac.aggregate` the cluster's roles `view`, `edit` and `admin` include it.
+# User-facing roles for getvpn resources. With `rbac.aggregate`, they are aggregated into `view`, `edit` and `admin`.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -42,14 +42,14 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 rules:
-  # The status is the operator's alone.
+  # The status subresources are omitted, because only the operator writes them.
   - apiGroups:
       - getvpn.dev
     resources:
       - getvpngroups
       - getvpngroups/scale
       - groupmembers
-      # Who may create it gets certificates for gateways and VMs.
+      # `create` on this subresource allows a user to obtain certificates for gateways and VMs.
       - groupmembers/certificate
       - securityassociations
     verbs:
@@ -59,8 +59,8 @@ rules:
       - patch
       - update
 ---
-# To ask for a certificate at all: requests are in no namespace, so this needs a ClusterRoleBinding. What is signed depends
-# on groupmembers/certificate alone.
+# Allows submitting CertificateSigningRequests. They are cluster-scoped, so this role needs a ClusterRoleBinding.
+# Whether a request is signed depends only on the requester's `groupmembers/certificate` permission.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

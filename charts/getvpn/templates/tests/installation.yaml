@@ -1,5 +1,5 @@
 {{- if .Values.tests.enabled }}
-# `helm test`: the operator's own program looks whether every part answers.
+# Pod for `helm test`. Runs `operator check` to verify that every component responds.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# A registry of your own, one more replica, more memory. Copy it and change what you need.
+# Example overlay that sets a custom registry, adds a replica and raises the memory limit. Copy and adapt it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -17,7 +17,7 @@ patches:
       - op: replace
         path: /spec/template/spec/containers/0/resources/limits/memory
         value: 512Mi
-  # The operator's own arguments name the other two images.
+  # The key server and sidecar images are set through the operator's arguments.
   - target:
       kind: Deployment
       name: getvpn-operator
