@@ -1,4 +1,4 @@
-# Members prove who they are with certificates; IPv4 and IPv6; ChaCha20-Poly1305; rekeys signed with Ed25519.
+# A group with certificate authentication, IPv4 and IPv6, ChaCha20-Poly1305, and rekeys signed with Ed25519.
 #
 # On a laptop:   kubectl-getvpn lab up -f examples/certificates.yaml
 apiVersion: getvpn.dev/v1alpha1
@@ -33,7 +33,7 @@ spec:
   transform:
     encryption: ChaCha20Poly1305
   rules:
-    # Looking at what is there must stay possible: SSH goes unencrypted.
+    # Exempt SSH from group encryption, so that hosts stay reachable for troubleshooting.
     - name: ssh-stays-clear
       action: Deny
       protocol: TCP

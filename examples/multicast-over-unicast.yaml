@@ -1,5 +1,5 @@
-# Multicast traffic in a network without multicast, as most pod networks are: the sender makes a copy for every other
-# member and sends it by unicast.
+# Multicast traffic on a network without multicast support, like most pod networks. The sender unicasts a copy of each
+# packet to every other member.
 #
 # On a laptop:   kubectl-getvpn lab up -f examples/multicast-over-unicast.yaml
 # In a cluster:  write your networks into the rules, a `podSelector` into the GroupMember, and the pre-shared keys into a

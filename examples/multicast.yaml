@@ -1,7 +1,7 @@
 # Multicast traffic and multicast rekeys: one packet reaches every member.
 #
 # On a laptop:   kubectl-getvpn lab up -f examples/multicast.yaml
-# In a cluster:  only where the pod network carries multicast; many do not. Write your networks into the rules, a `podSelector`
+# In a cluster:  the pod network must support multicast; many do not. Write your networks into the rules, a `podSelector`
 #                into the GroupMember, and the pre-shared keys into a Secret `video-psk`.
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
@@ -26,7 +26,7 @@ spec:
       # The key servers add a rule that keeps this address unencrypted.
       address: 239.192.0.1
       hopLimit: 16
-      # Members ask the network for what the key servers send there, not for what anybody sends.
+      # Use source-specific multicast, so that members receive only the key servers' traffic to this address.
       sources: KeyServers
     retransmit:
       attempts: 2

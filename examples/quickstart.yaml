@@ -1,8 +1,8 @@
 # One group: three key servers, four members, pre-shared keys, rekeys by unicast.
 #
 # On a laptop:   kubectl-getvpn lab up -f examples/quickstart.yaml
-# In a cluster:  take examples/kubernetes/quickstart. The networks here are those of the lab, which also makes the pre-shared
-#                keys, and no pod is selected.
+# In a cluster:  use examples/kubernetes/quickstart instead. This file selects no pods, and relies on the networks and
+#                pre-shared keys that the lab creates.
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
 metadata:
@@ -17,10 +17,10 @@ spec:
     preSharedKeySecretRef:
       name: branch-psk
   traffic:
-    # Every hour there is a new key. Members hold the next one ahead, so that an hour without key servers loses nothing.
+    # Keys rotate hourly. Members get the next key in advance, so a one-hour key server outage loses no traffic.
     lifetimeSeconds: 3600
     prestagedKeys: 1
-    # A key that is asked for by hand is used after two seconds; the one before it is accepted for five.
+    # After a manual rekey, members send with the new key after two seconds and accept the old key for five.
     activationDelaySeconds: 2
     deactivationDelaySeconds: 5
   rekey:
@@ -40,7 +40,7 @@ spec:
     mode: TimeBased
     windowSeconds: 5
   rules:
-    # The same range on both sides: one rule is enough for both ways.
+    # Source and destination are the same range, so one rule covers both directions.
     - name: branches
       action: Permit
       source: 10.1.0.0/16
@@ -51,11 +51,11 @@ kind: GroupMember
 metadata:
   name: branch
   annotations:
-    # Only the lab reads this: how many members it starts.
+    # Number of members that the lab starts. Ignored outside the lab.
     lab.getvpn.dev/members: "4"
 spec:
   groupRef:
     name: branch
   interfaces: [eth0]
-  # Without keys, traffic the group encrypts is dropped; it never goes unencrypted.
+  # A member without keys drops protected traffic instead of sending it unencrypted.
   failureMode: FailClosed

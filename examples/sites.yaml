@@ -40,21 +40,21 @@ spec:
       action: Permit
       source: 10.0.0.0/8
       destination: 10.0.0.0/8
-    # This covers the key servers as well. Registrations and rekeys go unencrypted all the same: they have keys of their own,
-    # and gateways let them pass by the preset RegistrationTransit.
+    # This rule also covers the key servers. Registrations and rekeys still bypass ESP, because they are protected by
+    # their own keys and the RegistrationTransit preset lets them through gateways.
     - name: key-servers
       action: Permit
       source: 10.0.0.0/8
       destination: 172.20.0.0/16
 ---
-# Two gateways, two networks behind both. The first one is used while its link is up. No rule names the guests' network: what
-# it sends goes unencrypted.
+# Two gateways that both serve two networks. The first gateway is used while its link is up. No rule matches the guest
+# network, so its traffic is unencrypted.
 apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata:
   name: paris
   annotations:
-    # Only the lab reads these: which members it starts, and what lies behind them.
+    # The members that the lab starts and the networks behind them. Ignored outside the lab.
     lab.getvpn.dev/members: m-1,m-2
     lab.getvpn.dev/behind: paris=10.101.0.0/24, guests=192.168.5.0/24
 spec:
@@ -62,7 +62,7 @@ spec:
     name: sites
   interfaces: [eth0]
 ---
-# The data centre: a host, a key server, and the only way to the gateway of the next site.
+# The data centre, with a host, a key server and the only route to the next site's gateway.
 apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata:
@@ -73,8 +73,8 @@ metadata:
 spec:
   groupRef:
     name: sites
-  # An interface in the lab has the name of what is behind it. The way to the next gateway is encrypted like the wide area
-  # network; those to the host and to the key server are not.
+  # Lab interfaces are named after what they connect to. The WAN link and the link to the next gateway are encrypted.
+  # The links to the host and the key server are not.
   interfaces: [eth0, m-4]
   localInterface: eth0
 ---

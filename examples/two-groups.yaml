@@ -1,5 +1,5 @@
 # Two groups on one set of key servers. Members 1 and 2 are in both; 3 is only in `voice`, 4 only in `data`.
-# `voice` protects UDP ports of calls, `data` everything else: member 3 answers calls of 1 and 2, and no ping.
+# `voice` protects the UDP ports for calls and `data` everything else, so members 1 and 2 can call member 3 but not ping it.
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
 metadata:

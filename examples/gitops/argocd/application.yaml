@@ -1,4 +1,4 @@
-# The operator, from the chart in a repository of yours.
+# Installs the operator from the chart in your own repository.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -14,7 +14,7 @@ spec:
       releaseName: getvpn
       valuesObject:
         global:
-          # Where you pushed the images.
+          # The registry that you pushed the images to.
           imageRegistry: registry.example.com
         operator:
           replicas: 2
@@ -32,7 +32,7 @@ spec:
       labels:
         pod-security.kubernetes.io/enforce: restricted
   ignoreDifferences:
-    # The operator writes it, and it is not in the chart. Server-side apply leaves it alone; this keeps it out of the diff.
+    # Exclude `caBundle` from the diff. The operator sets it, not the chart, and server-side apply preserves it.
     - group: admissionregistration.k8s.io
       kind: MutatingWebhookConfiguration
       jqPathExpressions:

@@ -1,5 +1,5 @@
 # Health checks for Argo CD: merge `data` into its ConfigMap `argocd-cm`.
-# The script is health.lua, once for each kind; a test holds the copies to it.
+# Each kind uses a copy of health.lua. A test checks that the copies match.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -9,8 +9,8 @@ metadata:
     app.kubernetes.io/part-of: argocd
 data:
   resource.customizations.health.getvpn.dev_GetVpnGroup: |
-    -- Health of GetVpnGroup, SecurityAssociation and GroupMember for Argo CD.
-    -- The same table as in ../README.md; e2e/tests/chart/gitops_health.rs holds it to the same objects as the expressions for Flux.
+    -- Argo CD health check for GetVpnGroup, SecurityAssociation and GroupMember.
+    -- Implements the table in ../README.md. e2e/tests/chart/gitops_health.rs checks that it agrees with the Flux expressions.
     local function condition(wanted)
       if obj.status == nil or obj.status.conditions == nil then
         return nil
@@ -52,8 +52,8 @@ data:
     end
     return { status = "Progressing", message = message("Ready", "not ready yet") }
   resource.customizations.health.getvpn.dev_GroupMember: |
-    -- Health of GetVpnGroup, SecurityAssociation and GroupMember for Argo CD.
-    -- The same table as in ../README.md; e2e/tests/chart/gitops_health.rs holds it to the same objects as the expressions for Flux.
+    -- Argo CD health check for GetVpnGroup, SecurityAssociation and GroupMember.
+    -- Implements the table in ../README.md. e2e/tests/chart/gitops_health.rs checks that it agrees with the Flux expressions.
     local function condition(wanted)
       if obj.status == nil or obj.status.conditions == nil then
         return nil
@@ -95,8 +95,8 @@ data:
     end
     return { status = "Progressing", message = message("Ready", "not ready yet") }
   resource.customizations.health.getvpn.dev_SecurityAssociation: |
-    -- Health of GetVpnGroup, SecurityAssociation and GroupMember for Argo CD.
-    -- The same table as in ../README.md; e2e/tests/chart/gitops_health.rs holds it to the same objects as the expressions for Flux.
+    -- Argo CD health check for GetVpnGroup, SecurityAssociation and GroupMember.
+    -- Implements the table in ../README.md. e2e/tests/chart/gitops_health.rs checks that it agrees with the Flux expressions.
     local function condition(wanted)
       if obj.status == nil or obj.status.conditions == nil then
         return nil

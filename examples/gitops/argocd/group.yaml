@@ -1,4 +1,4 @@
-# Groups of a team. Apply it when the Application of the operator is healthy: definitions and webhook have to be there first.
+# A team's groups. Apply this once the operator's Application is healthy, because the CRDs and webhook must exist first.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
@@ -12,8 +12,8 @@ spec:
     path: examples/kubernetes/quickstart
     kustomize:
       patches:
-        # Argo CD makes Deployments before custom resources, whatever the order of the files. Pods that are made before the
-        # GroupMember that chooses them would not be protected, so the group has a wave of its own before them.
+        # Argo CD creates Deployments before custom resources, regardless of file order. Pods created before the
+        # GroupMember that selects them would be unprotected, so put the group in an earlier sync wave.
         - target:
             group: getvpn.dev
           patch: |-

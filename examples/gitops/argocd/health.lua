@@ -1,5 +1,5 @@
--- Health of GetVpnGroup, SecurityAssociation and GroupMember for Argo CD.
--- The same table as in ../README.md; e2e/tests/chart/gitops_health.rs holds it to the same objects as the expressions for Flux.
+-- Argo CD health check for GetVpnGroup, SecurityAssociation and GroupMember.
+-- Implements the table in ../README.md. e2e/tests/chart/gitops_health.rs checks that it agrees with the Flux expressions.
 local function condition(wanted)
   if obj.status == nil or obj.status.conditions == nil then
     return nil

@@ -1,4 +1,4 @@
-# Apply this one; it fetches the rest from a repository of yours.
+# Apply only this file. Flux fetches the other manifests from your own repository.
 apiVersion: source.toolkit.fluxcd.io/v1
 kind: GitRepository
 metadata:
@@ -10,7 +10,7 @@ spec:
   ref:
     branch: main
 ---
-# The operator.
+# Installs the operator.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:
@@ -25,8 +25,8 @@ spec:
     kind: GitRepository
     name: getvpn
 ---
-# Groups of a team, after the operator: the quickstart without its applications. Flux waits until they are healthy by these
-# expressions.
+# Applies a team's groups (the quickstart without its applications) after the operator. Flux waits until the health
+# check expressions below pass.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:
@@ -75,8 +75,8 @@ spec:
         has(status.observedGeneration) && status.observedGeneration == metadata.generation && has(status.conditions)
         && status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') && !status.conditions.exists(c, c.type == 'Paused' && c.status == 'True')
 ---
-# The applications, after the group. Flux makes Deployments before custom resources, and pods that are made before the
-# GroupMember that chooses them would not be protected.
+# Applies the applications after the group. Otherwise Flux would create Deployments before custom resources, and pods
+# created before the GroupMember that selects them would be unprotected.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:

@@ -1,4 +1,4 @@
-# A web server with two pods, and a client that asks it every second.
+# A web server with two pods, and a client that sends it a request every second.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

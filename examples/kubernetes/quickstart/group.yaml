@@ -1,4 +1,4 @@
-# Three key servers. Members prove who they are with certificates that the operator signs.
+# A group with three key servers. Members authenticate with certificates signed by the operator.
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
 metadata:
@@ -12,7 +12,7 @@ spec:
     mode: Certificate
   identity: Hostname
 ---
-# What is encrypted: everything between the pods of the group.
+# Encrypts all traffic between the group's pods.
 apiVersion: getvpn.dev/v1alpha1
 kind: SecurityAssociation
 metadata:
@@ -26,7 +26,7 @@ spec:
       action: Permit
       between: Members
 ---
-# Who takes part: pods with this label, in this namespace.
+# Selects the group's members: pods in this namespace that have the label below.
 apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata:

@@ -1,4 +1,4 @@
-# A group of its own, and two applications that talk through it. examples/gitops deploys it.
+# A dedicated group and two applications whose traffic it encrypts. examples/gitops deploys this directory.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: getvpn-quickstart
@@ -6,6 +6,6 @@ resources:
   - namespace.yaml
   - group.yaml
   - applications.yaml
-# In this order: pods that are made before the GroupMember that chooses them would not be protected.
+# Apply in the listed order. Pods created before the GroupMember that selects them would be unprotected.
 sortOptions:
   order: fifo

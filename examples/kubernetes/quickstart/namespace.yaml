@@ -3,7 +3,7 @@ kind: Namespace
 metadata:
   name: getvpn-quickstart
   labels:
-    # Pods of this namespace may get a sidecar.
+    # Enables sidecar injection in this namespace.
     getvpn.dev/injection: enabled
-    # The sidecar needs NET_ADMIN and the node's TUN device, which the stricter levels forbid.
+    # The sidecar needs NET_ADMIN and the node's TUN device, which the stricter Pod Security levels forbid.
     pod-security.kubernetes.io/enforce: privileged

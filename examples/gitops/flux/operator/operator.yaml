@@ -26,7 +26,7 @@ spec:
     mode: enabled
   values:
     global:
-      # Where you pushed the images.
+      # The registry that you pushed the images to.
       imageRegistry: registry.example.com
     operator:
       replicas: 2
