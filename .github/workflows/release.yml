@@ -1,4 +1,4 @@
-# Publishes a version as a release of the repository that this runs in, when a tag such as v0.2.0 is pushed.
+# Publishes a GitHub release in the current repository when a tag such as v0.2.0 is pushed.
 name: Release
 
 on:
@@ -14,7 +14,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    # The upgrade test runs a cluster.
+    # The container is privileged because the upgrade test runs a Kubernetes cluster.
     container:
       image: debian:12
       options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro
@@ -34,7 +34,7 @@ jobs:
           cargo xtask release --profile dist --arch amd64 --arch arm64 \
             --source "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --published-at "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-          # The tag must be the version of the sources.
+          # Check that the tag matches the workspace version.
           test -f "target/release-artefacts/getvpn-${GITHUB_REF_NAME#v}.tgz"
       - run: cargo xtask test-upgrade --files target/release-artefacts
       - uses: actions/upload-artifact@v4
@@ -59,7 +59,7 @@ jobs:
           path: target/release-artefacts
       - name: Allow user namespaces, which Ubuntu restricts
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - name: Run the demo with the packaged programs
+      - name: Run the demo with the packaged binaries
         run: |
           rustup toolchain install
           xtask/setup

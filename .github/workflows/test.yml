@@ -13,7 +13,7 @@ permissions:
 jobs:
   tests:
     runs-on: ubuntu-24.04
-    # The tests use Debian's packages, and need network namespaces, control groups and /dev/net/tun.
+    # The tests use Debian's packages, and need network namespaces, cgroups and /dev/net/tun.
     container:
       image: debian:12
       options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro

@@ -1,20 +1,20 @@
 #!/bin/sh
-# Brings two members of one group up between two network namespaces, for a throughput measurement.
+# Starts two members of one group in two network namespaces, for a throughput benchmark.
 #
-#   product-up.sh up NS_A NS_B OUTER_A OUTER_B    members in NS_A and NS_B, whose protected interfaces carry these
-#                                                 addresses; prints "pid N" of both and, last, the address to measure to
-#   product-up.sh restart NS_A NS_B               kills the member in NS_A and starts it again; prints "pid N" of it
-#                                                 and, last, when it was started, in nanoseconds of UNIX time
-#   product-up.sh down NS_A NS_B                  ends everything and removes what `up` made
+#   product-up.sh up NS_A NS_B OUTER_A OUTER_B    starts members in NS_A and NS_B with these protected interface
+#                                                 addresses; prints "pid N" for each, then the benchmark's target address
+#   product-up.sh restart NS_A NS_B               kills and restarts the member in NS_A; prints "pid N",
+#                                                 then the start time in nanoseconds since the Unix epoch
+#   product-up.sh down NS_A NS_B                  stops all processes and removes everything that `up` created
 #
-# The key server runs in a namespace of its own, NS_A-ks, with a link to each member beside the measured one, so
-# that key management shares neither the wire nor a UDP port with the traffic. Group policy: everything between
-# the two addresses, AES-256-GCM, time-based anti-replay of 5 s.
+# The key server runs in its own namespace, NS_A-ks, with a separate link to each member, so key management shares no
+# link or UDP port with the measured traffic. The group policy protects all traffic between the two addresses with
+# AES-256-GCM and a 5 s time-based anti-replay window.
 #
-# Environment: GETVPN_BIN_DIR  directory of `keyserver` and `gm-sidecar`; without it they are looked up in PATH
-#              INTERFACE_A, INTERFACE_B  protected interfaces (gb-va, gb-vb)
-#              ENCAPSULATION  how ESP travels: Udp or Raw (Udp)
-#              PACKET_QUEUES  queues of each member's packet path (1)
+# Environment: GETVPN_BIN_DIR  directory of `keyserver` and `gm-sidecar`; defaults to a PATH lookup
+#              INTERFACE_A, INTERFACE_B  protected interfaces (default: gb-va, gb-vb)
+#              ENCAPSULATION  ESP encapsulation, Udp or Raw (default: Udp)
+#              PACKET_QUEUES  number of data path queues per member (default: 1)
 # Needs root, ip (iproute2), openssl, curl.
 set -eu
 umask 077
@@ -34,8 +34,8 @@ link_a=10.250.1 link_b=10.250.2
 # A network behind the second node, for measurements with many destinations.
 many=10.201.4.0/22
 
-# runs PID: whether it has not ended. One that nobody has asked about yet, because the first process of a container
-# does not, has ended too; but its sockets are free only when its last thread has.
+# runs PID: succeeds if any thread of the process is alive. Zombies count as exited, because a container's PID 1 may
+# never reap them. All threads are checked, because sockets are released only when the last thread exits.
 runs() {
     for thread in /proc/"$1"/task/*/stat; do
         phase=$(sed 's/.*) //' "$thread" 2>/dev/null) || continue
@@ -45,7 +45,7 @@ runs() {
 }
 
 down() {
-    # Members first: they say goodbye to the key server.
+    # Stop the members first, so that they can deregister from the key server.
     for node in a b ks; do
         [ -s "$state/$node.pid" ] || continue
         pid=$(cat "$state/$node.pid")
@@ -68,19 +68,19 @@ fail() {
     exit 1
 }
 
-# wait_for WHAT COMMAND...: until the command succeeds, for at most 20 s.
+# wait_for WHAT COMMAND...: retries the command until it succeeds, for at most 20 s.
 wait_for() {
     what=$1
     shift
     tries=0
     until "$@" >/dev/null 2>&1; do
         tries=$((tries + 1))
-        [ $tries -lt 200 ] || fail "$what: not within 20 s"
+        [ $tries -lt 200 ] || fail "timed out after 20 s waiting for $what"
         sleep 0.1
     done
 }
 
-# link NS NAME NETWORK: a link between the member's namespace and the key server's.
+# link NS NAME NETWORK: creates a veth pair between a member's namespace and the key server's namespace.
 link() {
     ip -n "$ns_ks" link add "$2" type veth peer name gb-ks netns "$1"
     ip -n "$ns_ks" addr add "$3.1/24" dev "$2"
@@ -160,7 +160,7 @@ rule() {
     printf '{"name":"%s","action":"Permit","source":"%s","destination":"%s"}' "$1" "$2" "$3"
 }
 
-# branches FIRST LAST: a rule for each of these networks, none of which is here
+# branches FIRST LAST: prints a filler rule for each numbered network. None of these networks exists.
 branches() {
     for number in $(seq "$1" "$2"); do
         rule "branch-$number" 0.0.0.0/0 "10.251.$number.0/24"
@@ -168,8 +168,8 @@ branches() {
     done | sed 's/,$//'
 }
 
-# A hundred rules and three associations, with SPIs and keys of their own. What is measured comes last, so that every look-up
-# has to pass the others.
+# Prints a policy with 100 rules in three associations, each with its own SPIs and keys. The rules for the measured
+# traffic come last, which is the worst case for the policy lookup.
 policy() {
     printf '{"name":"bench","groupId":1,"securityAssociations":[%s,%s,%s]}' \
         "$(association east 1 "$(branches 1 49)")" "$(association west 2 "$(branches 50 96)")" \
@@ -194,7 +194,7 @@ put_policy() {
 }
 
 ready() {
-    kill -0 "$(cat "$state/$1.pid")" || fail "the member in namespace $2 ended"
+    kill -0 "$(cat "$state/$1.pid")" || fail "the member in namespace $2 exited"
     curl -sf --max-time 5 --unix-socket "$state/$1.sock" http://localhost/readyz
 }
 
@@ -210,7 +210,7 @@ up() {
         certificate_authority
         certificate ks-0 "DNS:ks-0.bench,IP:$key_server"
         certificate administrator DNS:administrator.bench
-    } >"$state/openssl.log" 2>&1 || fail "certificates"
+    } >"$state/openssl.log" 2>&1 || fail "cannot create the certificates"
     key_server_files
     member_file a "${INTERFACE_A:-gb-va}"
     member_file b "${INTERFACE_B:-gb-vb}"
@@ -226,7 +226,7 @@ up() {
     echo "$outer_b"
 }
 
-# By SIGKILL, so that the key server hears no goodbye and nothing is left that the new process could use.
+# Restarts the first member with SIGKILL, so that it cannot deregister or leave state for the new process.
 restart() {
     pid=$(cat "$state/a.pid")
     kill -9 "$pid"

@@ -1,17 +1,16 @@
-# Runs as the first process of new mount, process, network and host name namespaces, and turns them
-# into a machine: what programs write under /var/lib, /var/log, /run and /tmp goes to the machine's own
-# directory, so that nothing of it appears outside, and all mounts vanish with the last process.
+# Sets up a cluster machine. Runs as PID 1 in new mount, PID, network and UTS namespaces. Gives the machine private
+# /var/lib, /var/log, /run and /tmp directories, so that its writes do not appear at those paths on the host. All mounts
+# disappear when the last process exits.
 #
-# Arguments: the init program, the machine's directory, then the directories that stay visible at
-# their own paths.
+# Arguments: the init binary, the machine's state directory, then the host directories to keep at the same paths.
 set -eu
 init=$1 own=$2
 shift 2
 
-# Names of network namespaces outside must not be kept alive by this machine.
+# Drop the inherited netns mounts, so that this machine does not keep the host's named namespaces alive.
 umount -R -l /run/netns 2>/dev/null || true
 
-# Set aside what must stay visible, then cover.
+# Bind-mount the directories to keep under /mnt before their parents are mounted over.
 mount -t tmpfs -o size=1m stash /mnt
 number=0
 for directory in "$@"; do
@@ -38,8 +37,8 @@ for kept in kubelet containerd cni etcd; do
     mount --bind "/mnt/own/lib/$kept" "/var/lib/$kept"
 done
 
-# The kubelet insists on settings of the whole system. It finds files here that hold what it wants, and
-# the system's own settings stay as they are.
+# The kubelet requires certain host-wide sysctls. Bind-mount files with the expected values over them, so that the
+# host's settings stay unchanged.
 want() {
     if [ -e "/proc/sys/$1" ]; then
         mkdir -p "/mnt/own/sys/${1%/*}"
@@ -57,6 +56,6 @@ want vm/panic_on_oom 0
 umount -R -l /mnt
 mkdir -p /run/netns /run/lock
 
-# containerd and the kubelet hand mounts on into pods.
+# containerd and the kubelet need shared mount propagation to pass mounts into pods.
 mount --make-rshared /
 exec "$init"

@@ -1,13 +1,13 @@
 #!/usr/bin/python3
 """Seals and opens ESP with scapy, which shares no code with getvpn.
 
-One JSON object on standard input, one on standard output.
+Reads one JSON object from stdin and writes one to stdout.
 
   {"do": "open", "spi": "c0ffee01", "key": "<hex of key and salt>", "algorithm": "AES-GCM",
    "packet": "<hex of an IP packet with ESP or ESP in UDP>"}
       -> {"inner": "<hex of the inner IP packet>"}
 
-  {"do": "seal", "spi": …, "key": …, "algorithm": …, "sequence": 1, "iv": "<hex, 8 octets>",
+  {"do": "seal", "spi": …, "key": …, "algorithm": …, "sequence": 1, "iv": "<hex, 8 bytes>",
    "inner": "<hex of an IP packet>", "udp": true}
       -> {"packet": "<hex of the IP packet with ESP>"}
 """
@@ -41,7 +41,7 @@ def main():
         packet = ip(bytes.fromhex(job["packet"]))
         udp = packet.haslayer(UDP) and not packet.haslayer(ESP)
         if udp:
-            # Any source port is allowed on the wire; scapy tells ESP by port 4500 alone.
+            # Parse the payload explicitly. Any source port is valid, but scapy detects ESP only by port 4500.
             packet[UDP].payload = ESP(bytes(packet[UDP].payload))
         opened = association(job, packet.src, packet.dst, packet.haslayer(UDP)).decrypt(packet)
         json.dump({"inner": bytes(opened).hex()}, sys.stdout)

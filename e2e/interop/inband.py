@@ -1,13 +1,13 @@
 #!/usr/bin/python3
 """Opens a GSA_INBAND_REKEY with the cryptography package, which shares no code with getvpn.
 
-One JSON object on standard input, one on standard output. Numbers and layouts are those of RFC 7296 and RFC 9838.
+Reads one JSON object from stdin and writes one to stdout. Constants and layouts follow RFC 7296 and RFC 9838.
 
   {"message": "<hex of an IKE message>", "derivation": "<hex of SK_d>", "encryption": "<hex of SK_er with salt>"}
       -> {"exchange": 42, "flags": 0, "message_id": 0, "payloads": [51, 52],
           "attributes": {"3": [1, …], "0": […]}, "bags": [3], "keys": {"<hex of an SPI>": "<hex of the key>"}}
 
-`attributes` are the types of the attributes in GSA by protocol, `bags` the protocols of the key bags.
+`attributes` lists the GSA attribute types per protocol. `bags` lists the protocol of each key bag.
 """
 import hashlib
 import hmac
@@ -25,7 +25,7 @@ HASHES = {32: hashlib.sha256, 48: hashlib.sha384, 64: hashlib.sha512}
 
 
 def prf_plus(key, seed, length):
-    """prf+ of RFC 7296 section 2.13; the length of SK_d tells the hash."""
+    """Computes prf+ (RFC 7296 section 2.13). The length of SK_d selects the hash."""
     out, block, number = b"", b"", 1
     while len(out) < length:
         block = hmac.new(key, block + seed + bytes([number]), HASHES[len(key)]).digest()

@@ -10,7 +10,7 @@ runs:
         curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
         "$HOME/.cargo/bin/rustup" toolchain install
         echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
-        # The checkout belongs to another user, and the version names its commit.
+        # The build runs git to derive the version, but the checkout is owned by another user.
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
     - uses: mamba-org/setup-micromamba@v2
       with:

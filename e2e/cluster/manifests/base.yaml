@@ -1,16 +1,16 @@
-# What kubeadm would add to a bare control plane: names in the cluster, and volumes on demand.
+# Add-ons for the bare control plane: cluster DNS and dynamic volume provisioning.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: getvpn-local
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
-# `cargo xtask cluster` makes and removes a directory per claim: see volumes.rs.
+# `cargo xtask cluster` creates and removes a directory per claim. See volumes.rs.
 provisioner: cluster.getvpn.dev/local
 reclaimPolicy: Delete
 volumeBindingMode: WaitForFirstConsumer
 ---
-# The same, for volumes that may grow.
+# Like `getvpn-local`, but allows volume expansion.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -67,15 +67,15 @@ data:
             ttl 5
         }
         prometheus :9153
-        # A name that is asked for a moment too early must not be missing for long.
+        # Limit negative caching, so that a name queried just before it exists resolves soon after.
         cache 30 {
             denial 9984 2
         }
         loadbalance
         reload 5s
     }
-    # No forwarding: names outside of the cluster do not exist. In a block of its own, as this plugin comes before that
-    # of Kubernetes, whatever the order here.
+    # External names are not forwarded and do not resolve. This needs a separate server block, because the plugin always
+    # runs before the kubernetes plugin, regardless of the order in this file.
     .:53 {
         errors
         template ANY ANY . {
@@ -113,7 +113,7 @@ spec:
         - {name: dns, containerPort: 53, protocol: UDP}
         - {name: dns-tcp, containerPort: 53, protocol: TCP}
         - {name: metrics, containerPort: 9153, protocol: TCP}
-        # Without a share of its own it waits behind every other pod of a busy node, and names are not found.
+        # Without a CPU request, CoreDNS is starved on a busy node and lookups fail.
         resources:
           requests: {cpu: 100m, memory: 70Mi}
         securityContext:
@@ -125,7 +125,7 @@ spec:
         readinessProbe:
           httpGet: {path: /ready, port: 8181}
           periodSeconds: 1
-          # One that is slow must not be taken out of the Service: nobody else serves names.
+          # Use a long timeout so that a slow CoreDNS pod stays in the Service. There is no other DNS server.
           timeoutSeconds: 10
         livenessProbe:
           httpGet: {path: /health, port: 8080}

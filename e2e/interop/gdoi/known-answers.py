@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Derive everything in a capture of GDOI again, from the capture and two secrets, and check it.
+"""Recomputes and verifies the keys, hashes and signatures in a GDOI capture, given two secrets.
 
 usage: known-answers.py CAPTURE.pcap SECRETS.txt [PLAIN.pcap]
 
-Prints every derived value as "name = hex" from the first column on, so that a test can read the list, and every
-payload indented below its message; ends with 1 if a hash, a signature or a key does not agree with the wire.
-PLAIN.pcap gets the datagrams decrypted, for tshark -d udp.port==848,isakmp -O isakmp -r PLAIN.pcap
+Prints each derived value as an unindented "name = hex" line for tests to parse, and each payload indented below its
+message. Exits with status 1 if a hash, signature or key does not match the capture.
+Writes the decrypted datagrams to PLAIN.pcap. View them with: tshark -d udp.port==848,isakmp -O isakmp -r PLAIN.pcap
 SECRETS.txt holds the pre-shared key, the initiator's cookie and its private Diffie-Hellman value.
-Main mode with a pre-shared key, AES-CBC and SHA-1 or SHA-256. Needs the program openssl.
+Supports main mode with a pre-shared key, AES-CBC, and SHA-1 or SHA-256. Requires openssl.
 """
 import hashlib
 import hmac
@@ -33,7 +33,7 @@ wrong = 0
 
 
 def value(name, octets, wire=None):
-    """One known answer; WIRE is what the capture says about it, if it does."""
+    """Prints a derived value and compares it with the captured value `wire`, if given."""
     global wrong
     print(f"{name} = {octets.hex()}")
     if wire is not None and wire != octets:
@@ -56,7 +56,7 @@ def aes_cbc(key, iv, data):
 
 
 def attributes(octets):
-    """[(type, number or octets)] of ISAKMP attributes."""
+    """Parses ISAKMP attributes into [(type, integer or bytes)]."""
     found = []
     while len(octets) >= 4:
         kind, short = struct.unpack_from(">HH", octets)
@@ -75,25 +75,25 @@ def show_attributes(octets, names, indent):
 
 
 def identity(octets):
-    """An identity inside of SAK and SAT: type, port, length (one octet), data."""
+    """Parses an identity in a SAK or SAT payload: type, port, one-byte length and data."""
     kind, port, length = struct.unpack_from(">BHB", octets)
     return f"type {kind} port {port} {octets[4:4 + length].hex()}", octets[4 + length:]
 
 
 def payloads(kind, octets):
-    """[(type, whole payload with header)], and the padding behind them."""
+    """Parses a payload chain. Returns [(type, payload including header)] and the trailing padding."""
     found = []
     while kind:
         following, length = struct.unpack_from(">BxH", octets) if len(octets) >= 4 else (0, 0)
         if not 4 <= length <= len(octets):
-            sys.exit("no payload here: is the message cut, or a secret wrong?")
+            sys.exit("invalid payload length: the message is truncated or a secret is wrong")
         found.append((kind, octets[:length]))
         kind, octets = following, octets[length:]
     return found, octets
 
 
 def key_packets(kd):
-    """[(type, SPI, attributes)]"""
+    """Parses a KD payload into [(type, SPI, attributes)]."""
     found, octets = [], kd[8:]
     while octets:
         kind, length, size = struct.unpack_from(">BxHB", octets)
@@ -135,7 +135,7 @@ def show(kind, octets, indent="  "):
 
 
 def datagrams(path):
-    """Every datagram of a capture: (time, headers up to UDP's, message)."""
+    """Yields (time, headers up to and including UDP, message) for each datagram in a capture."""
     with open(path, "rb") as file:
         data = file.read()
     at = 24
@@ -149,7 +149,7 @@ def datagrams(path):
 
 
 def signed(public_key, signature):
-    """What an RSA signature (PKCS #1 v1.5) holds: a DigestInfo, or a bare hash."""
+    """Recovers the DigestInfo or bare hash from an RSA PKCS #1 v1.5 signature."""
     with tempfile.NamedTemporaryFile() as key:
         key.write(public_key)
         key.flush()
@@ -158,12 +158,12 @@ def signed(public_key, signature):
 
 
 class MainMode:
-    """Keys of phase 1, from its first four messages."""
+    """Phase 1 keys, derived from the first four main mode messages."""
 
     def __init__(self, messages, psk, private):
         content = [{kind: octets[4:] for kind, octets in payloads(each[16], each[28:])[0]} for each in messages]
         self.sa, self.cookies = content[0][1], messages[1][:16]
-        transform = dict(attributes(content[1][1][24:]))  # after DOI, situation, heads of proposal and transform
+        transform = dict(attributes(content[1][1][24:]))  # Skip the DOI, situation, and proposal and transform headers.
         self.hash = {2: hashlib.sha1, 4: hashlib.sha256}[transform[2]]
         self.public = content[2][4], content[3][4]
         nonces = content[2][10] + content[3][10]
@@ -195,7 +195,7 @@ class MainMode:
         return hmac.new(key, data, self.hash).digest()
 
     def proof(self, initiator, identification):
-        """HASH_I or HASH_R"""
+        """Computes HASH_I or HASH_R."""
         turn = 1 if initiator else -1
         cookies = self.cookies if initiator else self.cookies[8:] + self.cookies[:8]
         return self.prf(self.skeyid, b"".join(self.public[::turn]) + cookies + self.sa + identification)
@@ -209,7 +209,7 @@ def main():
     for time, header, message in datagrams(sys.argv[1]):
         first, _, exchange, flags, number, length = struct.unpack_from(">BBBBII", message, 16)
         if exchange not in (33, 35) and message[:8] != secrets["initiator cookie"]:
-            continue  # the session of another member
+            continue  # Skip other members' sessions.
         body, found = message[28:], []
         name = f"{EXCHANGE.get(exchange, exchange)}"
         if exchange == 2:
@@ -254,14 +254,14 @@ def main():
             if pull["seen"] < 3:
                 pull["nonces"][pull["seen"] - 1] = content[10]
         elif exchange == 33:
-            # The header is signed with the length that it has without padding
+            # The signature covers the header with the unpadded message length.
             head = message[:24] + struct.pack(">I", 28 + len(body))
             digest = hashlib.sha256(b"rekey" + head + body[:-4 - len(content[9])]).digest()
             value(f"digest of PUSH {int.from_bytes(content[18], 'big')}", digest, signed(kek["public"], content[9])[-32:])
             print(f"  padding of {len(padding)} octets")
             acks = [kek]
         elif exchange == 35 and acks[0]["spi"] == message[:16]:
-            # RFC 8263. The text leaves open whether 256 or 512 bits stand here
+            # RFC 8263 is ambiguous about whether the length in this derivation is 256 or 512 bits.
             ack_key = hmac.new(acks[0]["key"], b"GROUPKEY-PUSH ACK\0" + message[:16] + b"\2\0", hashlib.sha256).digest()
             value("HASH of PUSH-ACK", hmac.new(ack_key, body[len(found[0][1]):], hashlib.sha256).digest(), content[8])
         for kind, spi, packet in key_packets(b"\0\0\0\0" + content[17]) if 17 in content else []:

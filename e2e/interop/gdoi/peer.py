@@ -7,8 +7,8 @@ usage: peer.py member LOCAL REMOTE GROUP PRE-SHARED-KEY
 The member registers once, and then verifies and acknowledges rekeys by unicast and multicast. It prints every TEK as
 "TEK SPI KEY", and the secrets that known-answers.py needs.
 
-The key server admits every member that has the key of probe.py to a group that protects all IPv4 traffic. Every SECONDS it
-sends a new TEK by multicast, and a new KEK before every third. On SIGTERM it deletes all TEKs and exits.
+The key server admits any member with probe.py's pre-shared key to a group that protects all IPv4 traffic. Every SECONDS
+it multicasts a new TEK, and a new KEK before every third TEK. On SIGTERM it deletes all TEKs and exits.
 
 Both print "good" or "BAD" for each hash and signature that they check.
 """
@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import padding
 import probe
 from probe import D, GAP, ID, KD, MAIN, PUSH, PUSH_ACK, SA, SAK, SEQ, SIG, check
 
-# By SIG_HASH_ALGORITHM: the hash, and the start of its DigestInfo (RFC 8017, section 9.2).
+# Maps SIG_HASH_ALGORITHM to the hash name and its DigestInfo prefix (RFC 8017, section 9.2).
 HASHES = {
     2: ("sha1", bytes.fromhex("3021300906052b0e03021a05000414")),
     3: ("sha256", bytes.fromhex("3031300d060960864801650304020105000420")),
@@ -112,7 +112,8 @@ class KeyServer:
         self.socket, self.cbc = probe.bound(local), cbc
         self.keks, self.sequence = [probe.Kek(local)], 0
         self.sender_ids = itertools.count(1)
-        # Members that have not acknowledged a rekey yet. They may not listen to the multicast address, and would miss a KEK.
+        # Members that have not acknowledged a rekey yet. They might not have joined the multicast group, and would miss
+        # a new KEK.
         self.joining = set()
         self.tek = self.new_tek()
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Derives keys, hashes and messages of GDOI from fixed inputs, by the formulas of RFC 2409, 6407 and 8263.
+"""Derives GDOI keys, hashes and messages from fixed inputs, following RFC 2409, 6407 and 8263.
 
 usage: derive.py > values.txt
 
-It shares no code with the crate, whose tests compare what they derive with this list. Needs the program openssl.
+This script shares no code with the gdoi crate, whose tests compare their results with its output. Requires openssl.
 """
 import hashlib
 import hmac
@@ -17,7 +17,7 @@ def value(name, octets):
 
 
 def fixed(name, length):
-    """Octets that look random, and are the same in every run."""
+    """Returns deterministic pseudorandom bytes derived from `name`."""
     return value(name, hashlib.shake_128(name.encode()).digest(length))
 
 
@@ -48,7 +48,7 @@ def prime():
 
 
 def sequence(*parts):
-    """DER of a SEQUENCE of integers and of what is DER already."""
+    """DER-encodes a SEQUENCE of integers and already encoded values."""
     content = b""
     for part in parts:
         if isinstance(part, int):
@@ -64,7 +64,7 @@ def size(octets):
 
 
 def prime_from(name):
-    """A prime of 1024 bits that is the same in every run."""
+    """Returns a deterministic 1024-bit prime derived from `name`."""
     number = int.from_bytes(hashlib.shake_128(name.encode()).digest(128), "big") | 3 << 1022 | 1
     while any(pow(base, number - 1, number) != 1 for base in (2, 3, 5, 7)) or number % 65537 == 1:
         number += 2
@@ -72,7 +72,7 @@ def prime_from(name):
 
 
 class SigningKey:
-    """An RSA key of 2048 bits for tests, PKCS #1 v1.5."""
+    """A 2048-bit RSA test key that signs with PKCS #1 v1.5."""
 
     def __init__(self):
         p, q = prime_from("p"), prime_from("q")
@@ -114,7 +114,7 @@ def phase_1():
 
 
 def push():
-    """A KEK, a rekey with a TEK under it, its acknowledgement."""
+    """Prints test vectors for a KEK, a rekey that delivers a TEK under that KEK, and the acknowledgement."""
     signing_key = SigningKey()
     spi, iv, key = fixed("SPI of the KEK", 16), fixed("IV of the KEK", 16), fixed("key of the KEK", 32)
     ends = bytes.fromhex("010350 04 c0000201" "010350 04 efc00101")
