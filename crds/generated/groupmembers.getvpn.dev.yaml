@@ -20,11 +20,11 @@ spec:
       jsonPath: .spec.groupRef.name
       name: Group
       type: string
-    - description: Whether every pod is in order
+    - description: Whether every pod is healthy
       jsonPath: .status.conditions[?(@.type=='Ready')].status
       name: Ready
       type: string
-    - description: Pods registered, of those injected
+    - description: Registered and injected pods
       jsonPath: .status.pods.summary
       name: Registered
       type: string
@@ -32,7 +32,7 @@ spec:
       jsonPath: .spec.direction
       name: Direction
       type: string
-    - description: What happens to traffic without keys
+    - description: Handling of traffic while there are no keys
       jsonPath: .spec.failureMode
       name: Failure-Mode
       type: string
@@ -60,7 +60,7 @@ spec:
       name: Bypass
       priority: 1
       type: string
-    - description: Why it is ready or not
+    - description: Reason of the Ready condition
       jsonPath: .status.conditions[?(@.type=='Ready')].reason
       name: Reason
       priority: 1
@@ -68,10 +68,13 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: "A GroupMember says how a set of pods takes part in a GetVpnGroup: on which interfaces, what stays unencrypted, and what happens while there are no keys."
+        description: >-
+          A GroupMember makes a set of pods members of a GetVpnGroup. It specifies the
+          protected interfaces, the flows that stay unencrypted, and the handling of traffic
+          while there are no keys.
         properties:
           apiVersion:
-            description: "Version of this object's form: `getvpn.dev/v1alpha1`."
+            description: "API version of this object: `getvpn.dev/v1alpha1`."
             maxLength: 256
             type: string
           kind:
@@ -88,25 +91,28 @@ spec:
                 type: string
             type: object
           spec:
-            description: What you want.
+            description: Desired state.
             properties:
               bypass:
                 description: |-
-                  Flows that this member leaves unencrypted although the group encrypts them. The other members must do the same. They
-                  are evaluated before the group's rules.
+                  Flows that this member leaves unencrypted even though the group's rules encrypt them. The
+                  peer members must bypass the same flows. Bypass flows are evaluated before the group's
+                  rules.
                 items:
                   description: >-
-                    A flow that stays unencrypted. What is left out fits everything. Packets of the
-                    way back fit as well.
+                    A flow that stays unencrypted. Omitted fields match anything. Return traffic
+                    also matches.
                   properties:
                     action:
-                      description: "Only `Deny`: a member's list can only leave flows unencrypted. Optional."
+                      description: >-
+                        Optional action. The only supported value is `Deny`, which leaves the flow
+                        unencrypted.
                       enum:
                       - Deny
                       - Permit
                       type: string
                       x-kubernetes-validations:
-                      - message: "may not be 'Permit': a member's list only leaves flows unencrypted, and no key server makes keys for it; write a rule with `action` 'Permit' in a SecurityAssociation"
+                      - message: "may not be 'Permit': a GroupMember can only exempt flows from encryption, because key servers generate no keys for them; write a rule with `action` 'Permit' in a SecurityAssociation"
                         rule: self != 'Permit'
                     destination:
                       description: Destination of the packets; any by default.
@@ -158,8 +164,8 @@ spec:
                       - ESP
                       type: string
                     protocolNumber:
-                      description: >-
-                        Number of the protocol, for protocols without a name here. May be set only when
+                      description: |-
+                        IP protocol number, for protocols that `protocol` does not list. May be set only when
                         `protocol` is 'Any'.
                       format: int32
                       maximum: 255
@@ -215,17 +221,17 @@ spec:
                   rule: self.all(flow, self.exists_one(other, other.name == flow.name))
               bypassPods:
                 description: |-
-                  Like `bypass`, for flows to and from pods that are not members of the group, such as an ingress controller. Labels
-                  select these pods, and the operator fills in their addresses. They are evaluated after `bypass`. Not for gateways and
-                  VMs.
+                  Like `bypass`, but for flows to and from non-member pods, such as an ingress controller. The
+                  pods are selected by label, and the operator resolves their addresses. These flows are
+                  evaluated after `bypass`. Not supported for gateways and VMs.
                 items:
                   description: |-
-                    A flow that stays unencrypted between the member and pods without a part in its group. The operator finds their addresses
-                    and follows them.
+                    A flow that stays unencrypted between the member and pods outside its group. The operator
+                    resolves the pods' addresses and keeps them up to date.
                   properties:
                     destinationPorts:
                       description: >-
-                        Ports of the other pods that the member connects to; any by default. Only for
+                        Ports of the peer pods that the member connects to; any by default. Only for
                         TCP and UDP.
                       items:
                         maxLength: 11
@@ -254,22 +260,24 @@ spec:
                           letter or digit
                         rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     namespaceSelector:
-                      description: Namespaces of the other pods; the GroupMember's own when absent.
+                      description: >-
+                        Selects the namespaces of the peer pods. Defaults to the GroupMember's own
+                        namespace.
                       properties:
                         matchExpressions:
-                          description: Further conditions on labels.
+                          description: Additional set-based label requirements.
                           items:
-                            description: What is asked of one label.
+                            description: A requirement on one label.
                             properties:
                               key:
-                                description: Name of the label.
+                                description: The label key.
                                 maxLength: 317
                                 minLength: 1
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: it has one of the values. `NotIn`: it has none of them, or is not there. `Exists`: it is there. `DoesNotExist`: it is
-                                  not.
+                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
+                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -277,7 +285,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: The values.
+                                description: Label values for the `In` and `NotIn` operators.
                                 items:
                                   maxLength: 63
                                   type: string
@@ -301,7 +309,7 @@ spec:
                           additionalProperties:
                             maxLength: 1024
                             type: string
-                          description: Labels with their values.
+                          description: Labels that must be present with exactly these values.
                           maxProperties: 16
                           type: object
                       type: object
@@ -311,22 +319,22 @@ spec:
                           (has(self.matchLabels) && size(self.matchLabels) > 0) ||
                           has(self.matchExpressions)
                     podSelector:
-                      description: The other pods; all of these namespaces when absent.
+                      description: Selects the peer pods. Defaults to all pods in the selected namespaces.
                       properties:
                         matchExpressions:
-                          description: Further conditions on labels.
+                          description: Additional set-based label requirements.
                           items:
-                            description: What is asked of one label.
+                            description: A requirement on one label.
                             properties:
                               key:
-                                description: Name of the label.
+                                description: The label key.
                                 maxLength: 317
                                 minLength: 1
                                 type: string
                               operator:
                                 description: |-
-                                  `In`: it has one of the values. `NotIn`: it has none of them, or is not there. `Exists`: it is there. `DoesNotExist`: it is
-                                  not.
+                                  `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
+                                  `Exists`: the label is present. `DoesNotExist`: the label is absent.
                                 enum:
                                 - In
                                 - NotIn
@@ -334,7 +342,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: The values.
+                                description: Label values for the `In` and `NotIn` operators.
                                 items:
                                   maxLength: 63
                                   type: string
@@ -358,7 +366,7 @@ spec:
                           additionalProperties:
                             maxLength: 1024
                             type: string
-                          description: Labels with their values.
+                          description: Labels that must be present with exactly these values.
                           maxProperties: 16
                           type: object
                       type: object
@@ -382,8 +390,8 @@ spec:
                       type: string
                     sourcePorts:
                       description: >-
-                        Ports of the member that the other pods connect to; any by default. Only for
-                        TCP and UDP.
+                        Ports of the member that the peer pods connect to; any by default. Only for TCP
+                        and UDP.
                       items:
                         maxLength: 11
                         minLength: 1
@@ -422,9 +430,10 @@ spec:
               direction:
                 default: Inherit
                 description: |-
-                  `Inherit`: as the group says. `Bidirectional`: send and accept encrypted traffic. `InboundOnly`: accept encrypted
-                  traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the group has
-                  `migration` and a rule between members, pods get there step by step.
+                  Encryption direction of the pods. `Inherit`: use the group's direction. `Bidirectional`:
+                  send and accept encrypted traffic. `InboundOnly`: accept encrypted traffic, send
+                  unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the
+                  group has `migration` and a member-to-member rule, pods reach this direction step by step.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -432,25 +441,27 @@ spec:
                 - InboundOptional
                 type: string
               failClosed:
-                description: >-
-                  What may go unencrypted before the first registration. May be set only when
+                description: |-
+                  Traffic that is allowed unencrypted before the first registration. May be set only when
                   `failureMode` is 'FailClosed'.
                 properties:
                   allowClear:
-                    description: Flows that may go unencrypted.
+                    description: Flows that are allowed unencrypted before the first registration.
                     items:
                       description: >-
-                        A flow that stays unencrypted. What is left out fits everything. Packets of the
-                        way back fit as well.
+                        A flow that stays unencrypted. Omitted fields match anything. Return traffic
+                        also matches.
                       properties:
                         action:
-                          description: "Only `Deny`: a member's list can only leave flows unencrypted. Optional."
+                          description: >-
+                            Optional action. The only supported value is `Deny`, which leaves the flow
+                            unencrypted.
                           enum:
                           - Deny
                           - Permit
                           type: string
                           x-kubernetes-validations:
-                          - message: "may not be 'Permit': a member's list only leaves flows unencrypted, and no key server makes keys for it; write a rule with `action` 'Permit' in a SecurityAssociation"
+                          - message: "may not be 'Permit': a GroupMember can only exempt flows from encryption, because key servers generate no keys for them; write a rule with `action` 'Permit' in a SecurityAssociation"
                             rule: self != 'Permit'
                         destination:
                           description: Destination of the packets; any by default.
@@ -502,8 +513,8 @@ spec:
                           - ESP
                           type: string
                         protocolNumber:
-                          description: >-
-                            Number of the protocol, for protocols without a name here. May be set only when
+                          description: |-
+                            IP protocol number, for protocols that `protocol` does not list. May be set only when
                             `protocol` is 'Any'.
                           format: int32
                           maximum: 255
@@ -559,7 +570,9 @@ spec:
                       rule: self.all(flow, self.exists_one(other, other.name == flow.name))
                   localBypass:
                     default: Include
-                    description: "Whether the flows in `bypass` may go unencrypted as well: `Include` or `Exclude`."
+                    description: |-
+                      Whether the flows in `bypass` are also allowed before the first registration: `Include` or
+                      `Exclude`.
                     enum:
                     - Include
                     - Exclude
@@ -571,11 +584,11 @@ spec:
                     - KubernetesAPI
                     - RegistrationTransit
                     description: |-
-                      Flows that a pod needs in order to start. `KubeletProbes`: probes from the node. `ClusterDNS`: name resolution.
-                      `KubernetesAPI`: the API server. `RegistrationTransit`: registrations of others with the same key servers, which a
-                      gateway forwards.
+                      Predefined flows that a pod needs in order to start. `KubeletProbes`: probes from the node.
+                      `ClusterDNS`: name resolution. `KubernetesAPI`: the API server. `RegistrationTransit`: other
+                      members' registrations with the same key servers, forwarded by a gateway.
                     items:
-                      description: Flows that a pod needs to start.
+                      description: A predefined flow that a pod needs in order to start.
                       enum:
                       - KubeletProbes
                       - ClusterDNS
@@ -589,16 +602,16 @@ spec:
               failureMode:
                 default: FailClosed
                 description: |-
-                  What happens to traffic the group encrypts while there are no keys. `FailClosed`: it is dropped. `FailOpen`: before
-                  the first registration it is sent unencrypted.
+                  Handling of protected traffic while the member has no keys. `FailClosed`: the traffic is
+                  dropped. `FailOpen`: the traffic is sent unencrypted until the first registration.
                 enum:
                 - FailClosed
                 - FailOpen
                 type: string
               groupRef:
-                description: >-
-                  The group to take part in. It cannot be changed. A pod may take part in several
-                  groups through several GroupMembers.
+                description: |-
+                  The group to join. It cannot be changed. A pod may join several groups through several
+                  GroupMembers.
                 properties:
                   name:
                     description: Name of the GetVpnGroup.
@@ -607,8 +620,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
-                      the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
+                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -639,9 +652,9 @@ spec:
                 - message: names must contain only letters, digits, '_', '.', '@' and '-'
                   rule: self.all(name, name.matches('^[A-Za-z0-9_.@-]+$'))
               keyServerOrder:
-                description: >-
-                  Order in which this member tries the key servers, by ordinal; absent for the
-                  group's.
+                description: |-
+                  Order in which this member tries the key servers, as a list of ordinals. Defaults to the
+                  group's order.
                 items:
                   format: int32
                   maximum: 7
@@ -655,18 +668,18 @@ spec:
                   rule: self.all(item, self.exists_one(other, other == item))
               localInterface:
                 description: |-
-                  Interface whose address the member registers from; by default the routes decide. Required when more than one
-                  interface is listed. The routes still decide how packets leave, and the network must deliver the answers to this
-                  address.
+                  Interface that provides the source address for registration; by default, routing selects it.
+                  Required when more than one interface is listed. Routing still selects the egress interface,
+                  and the network must deliver responses to this address.
                 maxLength: 15
                 minLength: 1
                 type: string
               natTraversal:
                 default: Auto
                 description: |-
-                  Whether registration switches to UDP port 4500, which address translation requires. `Auto`: if address translation is
-                  detected, and always through the key servers' Service. `Required`: always. `Disabled`: never. A change takes effect
-                  with the next registration.
+                  Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: if a NAT is
+                  detected, and always when registering through the key servers' Service. `Required`: always.
+                  `Disabled`: never. A change takes effect at the next registration.
                 enum:
                 - Auto
                 - Required
@@ -675,9 +688,10 @@ spec:
               networkPolicies:
                 default: Ignore
                 description: |-
-                  Whether the member applies the NetworkPolicies that select its pod to what it encrypts and decrypts. `Ignore`: no; the
-                  network sees only that members exchange ESP. `Enforce`: yes, connection by connection, whether or not the network
-                  enforces them as well. Not for gateways and VMs.
+                  Whether the member enforces its pod's NetworkPolicies on encrypted traffic. `Ignore`: the
+                  member does not enforce them, and the cluster network sees only ESP. `Enforce`: the member
+                  enforces them per connection, whether or not the cluster network also does. Not supported
+                  for gateways and VMs.
                 enum:
                 - Ignore
                 - Enforce
@@ -685,9 +699,10 @@ spec:
               outsiders:
                 default: Allow
                 description: |-
-                  Whether pods accept connections from addresses that are not members. `Allow`: yes, unencrypted. `Deny`: only those that
-                  the presets, `bypass`, `bypassPods` or a `Deny` rule allow; this needs a rule between members. Connections that the pods
-                  open are not limited.
+                  Whether pods accept connections from non-members. `Allow`: such connections are accepted
+                  unencrypted. `Deny`: they are accepted only if a preset, `bypass`, `bypassPods` or a `Deny`
+                  rule matches; this requires a member-to-member rule. Outbound connections are not
+                  restricted.
                 enum:
                 - Allow
                 - Deny
@@ -695,23 +710,24 @@ spec:
               placement:
                 default: Sidecar
                 description: |-
-                  Where the member of a pod runs. `Sidecar`: in a container of the pod. `Node`: outside of it, by an agent on its node,
-                  so that the pod needs no privilege and its namespace may enforce Pod Security `restricted`. The chart installs the
-                  agents with `nodeAgent.enabled`. A change takes effect for new pods.
+                  Location of a pod's member process. `Sidecar`: a container in the pod. `Node`: the node
+                  agent runs the member, so the pod needs no privileges and its namespace may enforce Pod
+                  Security `restricted`. The chart installs the agents with `nodeAgent.enabled`. A change
+                  takes effect for new pods.
                 enum:
                 - Sidecar
                 - Node
                 type: string
               podSelector:
-                description: >-
-                  Pods this applies to, by labels; absent for pods that name this object in their
-                  annotation `getvpn.dev/group-members`.
+                description: |-
+                  Selects the member pods by label. If absent, pods opt in by listing this GroupMember in
+                  their `getvpn.dev/group-members` annotation.
                 properties:
                   matchLabels:
                     additionalProperties:
                       maxLength: 1024
                       type: string
-                    description: Labels a pod must have, all of them.
+                    description: Labels that a pod must have. All labels must match.
                     maxProperties: 16
                     type: object
                 type: object
@@ -720,11 +736,11 @@ spec:
                   logLevel: Info
                   mtuBytes: 0
                   packetQueues: 1
-                description: The sidecar container.
+                description: Settings of the sidecar container.
                 properties:
                   logLevel:
                     default: Info
-                    description: "How much is logged: `Error`, `Warn`, `Info`, `Debug` or `Trace`."
+                    description: "Log level of the member: `Error`, `Warn`, `Info`, `Debug` or `Trace`."
                     enum:
                     - Error
                     - Warn
@@ -735,8 +751,8 @@ spec:
                   mtuBytes:
                     default: 0
                     description: >-
-                      MTU of the network interface in bytes, which encrypted packets fit; 0 learns it
-                      from the interface.
+                      Maximum size of an encrypted packet in bytes; 0 uses the MTU of the network
+                      interface.
                     format: int32
                     maximum: 9000
                     minimum: 0
@@ -744,9 +760,9 @@ spec:
                   packetQueues:
                     default: 1
                     description: |-
-                      Queues of packets: 1, 2, 4, 8 or 16, each with a thread for each direction. More of them help members that talk to many
-                      others on machines with more than two processors; half the number of processors is best. Takes effect when the
-                      member starts.
+                      Number of packet queues: 1, 2, 4, 8 or 16, each with one thread per direction. More queues
+                      help a member with many peers on a machine with more than two CPUs; half the CPU count works
+                      best. Takes effect when the member starts.
                     format: int32
                     maximum: 16
                     minimum: 1
@@ -756,8 +772,9 @@ spec:
                       rule: self in [1, 2, 4, 8, 16]
                   resources:
                     description: |-
-                      Resource requests and limits; by default it requests 50m of `cpu` and 32Mi of `memory`. Request more for members with
-                      much traffic: packets that wait too long for the processor are dropped.
+                      Resource requests and limits. The default requests are 50m of `cpu` and 32Mi of `memory`.
+                      Request more for members with heavy traffic, because packets that wait too long for the CPU
+                      are dropped.
                     properties:
                       limits:
                         additionalProperties:
@@ -777,8 +794,8 @@ spec:
                           - message: must be a quantity greater than 0, for example '1Gi' or '500m'
                             rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
                         description: |-
-                          Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities written as strings, such as
-                          `500m` or `128Mi`.
+                          Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities
+                          written as strings, such as `500m` or `128Mi`.
                         maxProperties: 8
                         type: object
                     type: object
@@ -803,12 +820,13 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What is. Written by the operator only.
+            description: Observed state. Written only by the operator.
             properties:
               conditions:
                 description: |-
-                  Ready, InjectionAllowed, Registered, PolicyInSync and VersionCurrent; and while they hold: SidecarTooOld,
-                  MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
+                  Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
+                  VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
+                  TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -816,7 +834,7 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: The reason, as text for people.
+                      description: Human-readable explanation.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -826,12 +844,12 @@ spec:
                       minimum: 0
                       type: integer
                     reason:
-                      description: The reason, as one CamelCase word that programs may rely on.
+                      description: Stable, machine-readable reason in CamelCase.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: "Whether the aspect holds: True, False or Unknown."
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
@@ -854,27 +872,31 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               exposure:
-                description: >-
-                  The flows that are not encrypted, if the group has a rule between members.
-                  `kubectl getvpn exposure` shows them by name.
+                description: |-
+                  The pods' unencrypted flows, if the group has a member-to-member rule.
+                  `kubectl getvpn exposure` shows the flows with resolved names.
                 properties:
                   flows:
-                    description: The flows. Connections from outsiders are the last to be omitted.
+                    description: |-
+                      The unencrypted flows. If the list is truncated, connections from outsiders are omitted
+                      last.
                     items:
-                      description: The unencrypted connections between a workload and one address, to one port.
+                      description: >-
+                        Unencrypted connections of a workload, aggregated by peer address and server
+                        port.
                       properties:
                         direction:
-                          description: "`Inbound`: the peer opened the connections. `Outbound`: the workload did."
+                          description: "`Inbound`: the peer opened the connections. `Outbound`: the workload opened them."
                           enum:
                           - Inbound
                           - Outbound
                           type: string
                         lastSeenTime:
-                          description: When the client last sent a packet.
+                          description: Time of the client's most recent packet.
                           format: date-time
                           type: string
                         peer:
-                          description: The address of the other end.
+                          description: The peer's IP address.
                           maxLength: 45
                           type: string
                         port:
@@ -884,16 +906,17 @@ spec:
                           minimum: 0
                           type: integer
                         protocolNumber:
-                          description: The number of the IP protocol.
+                          description: The IP protocol number.
                           format: int32
                           maximum: 255
                           minimum: 0
                           type: integer
                         reason:
                           description: |-
-                            `Outsider`: the peer is no member. `Refused`: the same, and `outsiders: Deny` refuses it. `Migrating`: one end has not
-                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a preset, a bypass or a
-                            `Deny` rule matches.
+                            The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
+                            the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: one end has not
+                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a
+                            preset, a bypass or a `Deny` rule matches.
                           enum:
                           - Outsider
                           - Refused
@@ -902,7 +925,7 @@ spec:
                           - Exception
                           type: string
                         workload:
-                          description: The name of the workload, or of a pod that has none.
+                          description: The name of the workload, or of the pod if no workload owns it.
                           maxLength: 253
                           type: string
                       required:
@@ -918,19 +941,19 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   omittedFlows:
-                    description: The number of flows that were seen and are not listed.
+                    description: The number of observed flows that are omitted from the list.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   overflowTime:
-                    description: >-
-                      When a pod last had no room for a flow in its table. The list may then be
+                    description: |-
+                      Time at which a pod's flow table last overflowed. If set, the list of flows may be
                       incomplete.
                     format: date-time
                     type: string
                   sinceTime:
-                    description: Since when every workload has been observed.
+                    description: Start of the period during which all workloads have been observed.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -940,7 +963,7 @@ spec:
                     minimum: 0
                     type: integer
                   updateTime:
-                    description: When this list was made.
+                    description: Time at which the list of flows was last updated.
                     format: date-time
                     type: string
                 required:
@@ -948,16 +971,18 @@ spec:
                 - updateTime
                 type: object
               migration:
-                description: The step of the pods under a rule between members, if the group has `migration`.
+                description: >-
+                  Migration progress of the pods under a member-to-member rule, if the group has
+                  `migration`.
                 properties:
                   failure:
-                    description: The failure that holds the migration, or that rolled it back.
+                    description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
                     description: >-
-                      A step of a migration. Two pods use the lower one of their steps with each
-                      other.
+                      A step of a migration. Traffic between two pods follows the lower of their two
+                      steps.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -966,18 +991,19 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
-                      annotation changes.
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
+                      migration starts again when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
-                    description: When the current step started.
+                    description: Start time of the current step.
                     format: date-time
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
-                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
+                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
+                      packets. `Strict`: members also reject connections from outsiders.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -985,7 +1011,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: What the migration waits for.
+                    description: The condition that the migration is waiting for.
                     maxLength: 8192
                     type: string
                 required:
@@ -993,18 +1019,20 @@ spec:
                 - step
                 type: object
               observedGeneration:
-                description: "`metadata.generation` this status was computed for; -1 before the first time."
+                description: >-
+                  The `metadata.generation` this status was computed for; -1 before the first
+                  reconciliation.
                 format: int64
                 maximum: 9007199254740991
                 minimum: -1
                 type: integer
               pods:
-                description: "The pods: which, where, and how many."
+                description: Selector, addresses and counts of the member pods.
                 properties:
                   addresses:
                     description: >-
-                      Addresses of the pods that take part now, in the order of their names; of more
-                      than 64 pods the first 64.
+                      Addresses of the current member pods, sorted by pod name and limited to the
+                      first 64.
                     items:
                       maxLength: 45
                       type: string
@@ -1012,55 +1040,55 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   failClosedActive:
-                    description: Pods that block traffic because they have no keys.
+                    description: Number of pods that block traffic because they have no keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   injected:
-                    description: Pods with a sidecar.
+                    description: Number of pods with a sidecar.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Pods with an older sidecar.
+                    description: Number of pods with an older sidecar.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   registered:
-                    description: Pods that hold the current keys.
+                    description: Number of pods that hold the current keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   selector:
                     description: |-
-                      `spec.podSelector` as kubectl writes it, such as `app=phone`; empty for all pods. Absent when pods name the
-                      GroupMember themselves.
+                      `spec.podSelector` in kubectl syntax, such as `app=phone`; empty if it matches all pods.
+                      Absent if pods opt in by annotation.
                     maxLength: 8192
                     type: string
                   summary:
-                    description: Registered of injected, such as `11/12`.
+                    description: Registered and injected pods, such as `11/12`.
                     maxLength: 32
                     type: string
                 type: object
               unhealthy:
-                description: Some of the pods that are not in order.
+                description: A sample of the unhealthy pods.
                 items:
-                  description: A pod that is not in order.
+                  description: An unhealthy member pod.
                   properties:
                     podName:
                       description: Name of the pod.
                       maxLength: 253
                       type: string
                     reason:
-                      description: Why, in one CamelCase word.
+                      description: CamelCase reason why the pod is unhealthy.
                       maxLength: 1024
                       type: string
                     sinceTime:
-                      description: Since when.
+                      description: Time at which the pod became unhealthy.
                       format: date-time
                       type: string
                   required:

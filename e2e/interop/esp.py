@@ -19,8 +19,8 @@ from scapy.layers.inet6 import IPv6
 from scapy.layers.ipsec import ESP, SecurityAssociation
 
 
-def ip(octets):
-    return IP(octets) if octets[0] >> 4 == 4 else IPv6(octets)
+def ip(raw):
+    return IP(raw) if raw[0] >> 4 == 4 else IPv6(raw)
 
 
 def association(job, source, destination, udp):

@@ -31,7 +31,7 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
-# Only the operator's pod spec asks for a token.
+# Pods that need the token enable automounting in their own spec.
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -54,7 +54,7 @@ rules:
       - list
       - watch
       - patch
-  # Tells members the addresses of node ports, and those from which their own node probes them.
+  # Sends members the node addresses for node ports and the source addresses of kubelet probes.
   - apiGroups:
       - ""
     resources:
@@ -69,7 +69,7 @@ rules:
       - tokenreviews
     verbs:
       - create
-  # Sees requests for certificates of gateways and VMs.
+  # Watches certificate requests from gateways and VMs.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -77,7 +77,7 @@ rules:
     verbs:
       - list
       - watch
-  # Answers those that are for its own signer; the next rule leaves it no others.
+  # Approves, denies and signs requests for its own signer; the next rule excludes all other signers.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -85,7 +85,7 @@ rules:
       - certificatesigningrequests/status
     verbs:
       - patch
-  # Is that signer.
+  # Acts as the signer of member certificates.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -95,24 +95,25 @@ rules:
     verbs:
       - approve
       - sign
-  # Asks whether whoever made such a request may be that member.
+  # Checks whether the requester may obtain a certificate for the GroupMember.
   - apiGroups:
       - authorization.k8s.io
     resources:
       - subjectaccessreviews
     verbs:
       - create
-  # Fills in the authority of the webhook's certificate.
+  # Sets the webhook's CA bundle.
   - apiGroups:
       - admissionregistration.k8s.io
     resources:
       - mutatingwebhookconfigurations
     resourceNames:
       - getvpn-injection
+      - getvpn-protection
     verbs:
       - get
       - patch
-  # Is ready when the API server judges pods by GroupMembers, at most half a minute after they were defined.
+  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
   - apiGroups:
       - apiextensions.k8s.io
     resources:
@@ -135,7 +136,7 @@ rules:
       - storageclasses
     verbs:
       - list
-  # Knows which namespaces want injection, from their labels.
+  # Reads the namespace labels that enable injection.
   - apiGroups:
       - ""
     resources:
@@ -143,14 +144,14 @@ rules:
     verbs:
       - list
       - watch
-  # Tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet.
+  # Sends members the Service CIDRs, so that they block packets to Services that they do not know yet.
   - apiGroups:
       - networking.k8s.io
     resources:
       - servicecidrs
     verbs:
       - list
-  # Reads what users want.
+  # Reads the desired state.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -159,7 +160,7 @@ rules:
     verbs:
       - list
       - watch
-  # Reports what is.
+  # Writes the status of these resources.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -168,14 +169,14 @@ rules:
       - groupmembers/status
     verbs:
       - patch
-  # Owns objects whose deletion holds up the group's, where the cluster enforces this.
+  # Sets `blockOwnerDeletion` on a group's objects in clusters that enforce owner reference permissions.
   - apiGroups:
       - getvpn.dev
     resources:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to make it again with larger volumes.
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
   - apiGroups:
       - apps
     resources:
@@ -186,7 +187,7 @@ rules:
       - create
       - patch
       - delete
-  # Key servers are found, configured and run without API token; pods with a sidecar find the enrolment endpoint.
+  # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
     resources:
@@ -198,7 +199,7 @@ rules:
       - watch
       - create
       - patch
-  # One key server is down at a time.
+  # Limits disruptions to one key server at a time.
   - apiGroups:
       - policy
     resources:
@@ -208,7 +209,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
+  # Restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce.
   - apiGroups:
       - networking.k8s.io
     resources:
@@ -218,7 +219,7 @@ rules:
       - watch
       - create
       - patch
-  # Writes the certificates of a group and reads the pre-shared keys a group names; never lists or watches.
+  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
   - apiGroups:
       - ""
     resources:
@@ -227,7 +228,7 @@ rules:
       - get
       - create
       - patch
-  # Lets volumes grow; sees whether there are any before it makes a sealing key.
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
   - apiGroups:
       - ""
     resources:
@@ -235,7 +236,7 @@ rules:
     verbs:
       - get
       - patch
-  # Follows key servers, pods with a sidecar and those that members meet unencrypted by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
+  # Watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
     resources:
@@ -245,7 +246,7 @@ rules:
       - list
       - watch
       - delete
-  # Tells users what happened.
+  # Emits Events for users.
   - apiGroups:
       - events.k8s.io
     resources:
@@ -253,7 +254,7 @@ rules:
     verbs:
       - create
       - patch
-  # Tells members the endpoints of Services, which they translate themselves.
+  # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io
     resources:
@@ -262,7 +263,7 @@ rules:
       - list
       - watch
 ---
-# What people may do with groups. With `rbac.aggregate` the cluster's roles `view`, `edit` and `admin` include it.
+# User-facing roles for getvpn resources. With `rbac.aggregate`, they are aggregated into `view`, `edit` and `admin`.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -301,14 +302,14 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
-  # The status is the operator's alone.
+  # The status subresources are omitted, because only the operator writes them.
   - apiGroups:
       - getvpn.dev
     resources:
       - getvpngroups
       - getvpngroups/scale
       - groupmembers
-      # Who may create it gets certificates for gateways and VMs.
+      # `create` on this subresource allows a user to obtain certificates for gateways and VMs.
       - groupmembers/certificate
       - securityassociations
     verbs:
@@ -318,8 +319,8 @@ rules:
       - patch
       - update
 ---
-# To ask for a certificate at all: requests are in no namespace, so this needs a ClusterRoleBinding. What is signed depends
-# on groupmembers/certificate alone.
+# Allows submitting CertificateSigningRequests. They are cluster-scoped, so this role needs a ClusterRoleBinding.
+# Whether a request is signed depends only on the requester's `groupmembers/certificate` permission.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -378,7 +379,7 @@ rules:
       - securityassociations
     verbs:
       - create
-  # Tells members the address of the enrolment endpoint.
+  # Gives members the address of the enrolment endpoint.
   - apiGroups:
       - ""
     resources:
@@ -387,14 +388,14 @@ rules:
       - getvpn-enrolment
     verbs:
       - get
-  # One replica acts.
+  # Creates the leader election Lease.
   - apiGroups:
       - coordination.k8s.io
     resources:
       - leases
     verbs:
       - create
-  # One replica acts.
+  # Acquires and renews the leader election Lease.
   - apiGroups:
       - coordination.k8s.io
     resources:
@@ -404,7 +405,7 @@ rules:
     verbs:
       - get
       - patch
-  # Keeps the private keys of the groups' authorities and of its own endpoints.
+  # Stores the private keys of the groups' CAs and of its own endpoints.
   - apiGroups:
       - ""
     resources:
@@ -434,7 +435,7 @@ subjects:
     name: getvpn-operator
     namespace: getvpn-system
 ---
-# The API server calls the webhook here.
+# Service through which the API server calls the admission webhook.
 apiVersion: v1
 kind: Service
 metadata:
@@ -458,7 +459,7 @@ spec:
       targetPort: webhook
       protocol: TCP
 ---
-# Members enrol here.
+# Service through which members enrol.
 apiVersion: v1
 kind: Service
 metadata:
@@ -495,7 +496,7 @@ metadata:
     app.kubernetes.io/managed-by: Kustomize
 spec:
   replicas: 2
-  # A new pod answers the webhook before an old one goes.
+  # Start a new pod before stopping an old one, so that the webhook stays available.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -532,7 +533,7 @@ spec:
           image: getvpn/operator:0.2.0
           imagePullPolicy: IfNotPresent
           args:
-            # Kustomize overlays replace these two by their place.
+            # Keep the two image arguments first, because Kustomize overlays patch them by index.
             - --key-server-image=getvpn/keyserver:0.2.0
             - --sidecar-image=getvpn/gm-sidecar:0.2.0
             - --restrict-groups=auto
@@ -566,7 +567,7 @@ spec:
             - name: enrolment
               containerPort: 10251
               protocol: TCP
-          # Requests arrive until every node knows that this pod goes; it answers them.
+          # Keep serving requests until the pod's endpoint removal has reached every node.
           lifecycle:
             preStop:
               sleep:
@@ -600,7 +601,8 @@ spec:
               drop:
                 - ALL
       affinity:
-        # Zones are no constraint below: where nodes have no zone, the scheduler would leave all constraints out.
+        # Spread across zones with anti-affinity. With a zone spread constraint, the scheduler would ignore all spread
+        # constraints on nodes that have no zone label.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -622,11 +624,11 @@ spec:
               app.kubernetes.io/name: getvpn
               app.kubernetes.io/component: operator
               app.kubernetes.io/instance: getvpn
-          # During a roll-out pods of the old version do not count.
+          # Ignore pods of the old revision during a rollout.
           matchLabelKeys:
             - pod-template-hash
 ---
-# The operator writes `caBundle`, under a field manager of its own, so that applying this again does not remove it.
+# The operator sets `caBundle` with its own field manager, so reapplying this manifest preserves the field.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
@@ -679,21 +681,34 @@ webhooks:
           operator: NotIn
           values:
             - disabled
-        # Key servers get no sidecar, and a lost one must come back while the operator is away.
+        # Key servers need no sidecar, and their pods must be replaceable while the operator is down.
         - key: getvpn.dev/role
           operator: NotIn
           values:
             - key-server
-    # Selectors cannot exclude names by their beginning.
+    # Exclude `kube-*` namespaces here, because label selectors cannot match a prefix.
     matchConditions:
       - name: not-of-the-cluster
         expression: "!request.namespace.startsWith('kube-')"
     failurePolicy: Fail
     matchPolicy: Equivalent
     reinvocationPolicy: IfNeeded
-    # It writes Events.
+    # The webhook creates Events, except in a dry run.
     sideEffects: NoneOnDryRun
     timeoutSeconds: 5
+---
+# The operator sets `caBundle` with its own field manager, so reapplying this manifest preserves the field.
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata:
+  name: getvpn-protection
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+webhooks:
   - name: protection.getvpn.dev
     admissionReviewVersions:
       - v1
@@ -735,24 +750,24 @@ webhooks:
           operator: NotIn
           values:
             - disabled
-        # Key servers get no sidecar, and a lost one must come back while the operator is away.
+        # Key servers need no sidecar, and their pods must be replaceable while the operator is down.
         - key: getvpn.dev/role
           operator: NotIn
           values:
             - key-server
-    # Selectors cannot exclude names by their beginning.
+    # Exclude `kube-*` namespaces here, because label selectors cannot match a prefix.
     matchConditions:
       - name: not-of-the-cluster
         expression: "!request.namespace.startsWith('kube-')"
     failurePolicy: Fail
     matchPolicy: Equivalent
     reinvocationPolicy: IfNeeded
-    # It writes Events.
+    # The webhook creates Events, except in a dry run.
     sideEffects: NoneOnDryRun
     timeoutSeconds: 5
 ---
-# Tells the operator whether the API server knows GroupMembers already. It asks for this Lease without having it made: until then
-# the question is refused.
+# Lets the operator detect when the API server's admission plugins have discovered the GroupMember CRD. The operator
+# creates the Lease `getvpn-definitions` as a dry run, which this policy rejects until the CRD is discovered.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -781,8 +796,8 @@ spec:
   validations:
   - expression: "true"
 ---
-# What no webhook sees: a sidecar that another webhook damaged after ours had run, and a pod that never passed ours.
-# The API server evaluates these itself.
+# These policies catch two cases that the injection webhook cannot: a later webhook altered the sidecar, or the pod
+# bypassed injection. The API server evaluates them in-process.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -816,8 +831,8 @@ spec:
       operations: [CREATE]
       resources: [pods]
   matchConditions:
-  # By what the injector leaves behind, or by naming GroupMembers, which the webhook obeys unless the pod can have no sidecar
-  # or opted out.
+  # A pod counts as a member if it has the injector's annotation or labels. It also counts if it lists GroupMembers in
+  # an annotation, unless it opted out or cannot have a sidecar.
   - name: says-it-is-a-member
     expression: >-
       (has(object.metadata.annotations) && 'getvpn.dev/injected' in object.metadata.annotations)
@@ -830,7 +845,7 @@ spec:
       ('getvpn.dev/inject' in object.metadata.labels && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
       || ('getvpn.dev/role' in object.metadata.labels && object.metadata.labels['getvpn.dev/role'] == 'key-server'))))
   validations:
-  # Or the agent of its node runs its member, and it can run nowhere else.
+  # A member pod needs a sidecar, unless a node agent runs its member and the pod is restricted to nodes with an agent.
   - expression: >-
       (has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn'))
       || (has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
@@ -859,7 +874,8 @@ spec:
     message: "the sidecar `getvpn` must have a `startupProbe`, for which the other containers wait"
     reason: Forbidden
 ---
-# Judged once for every group of the pod's namespace: for every GroupMember it would take the API server a millisecond each.
+# This policy is evaluated once per GetVpnGroup in the pod's namespace. Using GroupMembers as parameters would cost the
+# API server a millisecond for each GroupMember.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -916,7 +932,8 @@ spec:
   variables:
   - name: labels
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
-  # GroupMembers stand under one label of theirs, and those that choose all pods under none.
+  # `status.podSelectors` indexes each GroupMember by one of its selector labels. Selectors that match all pods are
+  # under the empty key.
   - name: choosing
     expression: >-
       !has(params.status) || !has(params.status.podSelectors) ? [] :
@@ -932,7 +949,8 @@ spec:
       label in variables.labels && variables.labels[label] == selector.matchLabels[label]))[0].groupMember + '` chooses this pod, which has no sidecar `getvpn`: the webhook `getvpn-injection` was not asked; create the pod again, or label it `getvpn.dev/inject: disabled`'
     reason: Forbidden
 ---
-# A node that starts again reads the annotation once more, and would start the pod without its member.
+# Protects the `getvpn.dev/node-member` annotation. A rebooted node reads the annotation again, and would start the pod
+# without its member if the annotation were gone.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -978,7 +996,7 @@ spec:
     message: "the annotation `getvpn.dev/node-member` of a pod cannot be changed; to end its membership, label the pod `getvpn.dev/inject: disabled`"
     reason: Forbidden
 ---
-# Roles allow the operator to change objects of some kinds, whatever their names. This leaves it those that are getvpn's.
+# RBAC lets the operator change any object of certain kinds. This policy limits it to objects that belong to getvpn.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1017,7 +1035,7 @@ spec:
     - name: by-the-operator
       expression: request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
   variables:
-    # As it was and as it will be; the same twice where there is only one of them.
+    # The object before and after the request. On CREATE and DELETE, both variables refer to the same object.
     - name: before
       expression: "oldObject == null ? object : oldObject"
     - name: after
@@ -1031,14 +1049,14 @@ spec:
         && owner.apiVersion.startsWith('getvpn.dev/'))))
       message: "the account of getvpn's operator may only change objects of getvpn"
       reason: Forbidden
-    # The API server fills such a Secret with a token of that account.
+    # Kubernetes fills a Secret that has this annotation with a token for the named service account.
     - expression: >-
         !has(variables.after.metadata.annotations)
         || !('kubernetes.io/service-account.name' in variables.after.metadata.annotations)
-      message: "the account of getvpn's operator may not ask for tokens of other accounts"
+      message: "the account of getvpn's operator may not request tokens of other accounts"
       reason: Forbidden
 ---
-# It creates getvpn's resources only for the label `getvpn.dev/injection=protect`.
+# Limits the operator to creating the custom resources that the namespace label `getvpn.dev/injection=protect` requires.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1065,10 +1083,10 @@ spec:
         request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
         : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
         && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
-      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces that ask for it"
+      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
       reason: Forbidden
 ---
-# Its StatefulSets run key servers: with an account that has no permissions, and without a way to the node.
+# Limits the operator's StatefulSets to what key servers need: a service account without permissions and no host access.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1097,7 +1115,7 @@ spec:
     - expression: >-
         has(variables.pod.serviceAccountName) && variables.pod.serviceAccountName == object.metadata.name
         && has(variables.pod.automountServiceAccountToken) && !variables.pod.automountServiceAccountToken
-      message: "key servers run with the service account that has their name, and without its token"
+      message: "key servers must use the service account named after their StatefulSet and must not mount its token"
       reason: Forbidden
     - expression: >-
         !(has(variables.pod.hostNetwork) && variables.pod.hostNetwork) && !(has(variables.pod.hostPID) && variables.pod.hostPID)
@@ -1106,7 +1124,7 @@ spec:
         && (variables.pod.containers + (has(variables.pod.initContainers) ? variables.pod.initContainers : [])).all(container,
         !has(container.securityContext) || !has(container.securityContext.privileged)
         || !container.securityContext.privileged)
-      message: "key servers have nothing of their node: no host namespace, hostPath volume or privileged container"
+      message: "key servers may access nothing of their node: no host namespace, hostPath volume or privileged container"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -32,11 +32,11 @@ PI = {14: (2048, 1918, 124476), 5: (1536, 1406, 741804)}  # group: bits, shift o
 wrong = 0
 
 
-def value(name, octets, wire=None):
+def value(name, raw, wire=None):
     """Prints a derived value and compares it with the captured value `wire`, if given."""
     global wrong
-    print(f"{name} = {octets.hex()}")
-    if wire is not None and wire != octets:
+    print(f"{name} = {raw.hex()}")
+    if wire is not None and wire != raw:
         wrong += 1
         print(f"  WRONG: the wire has {wire.hex()}")
 
@@ -55,56 +55,56 @@ def aes_cbc(key, iv, data):
                            "-iv", iv.hex()], input=data, capture_output=True, check=True).stdout
 
 
-def attributes(octets):
+def attributes(raw):
     """Parses ISAKMP attributes into [(type, integer or bytes)]."""
     found = []
-    while len(octets) >= 4:
-        kind, short = struct.unpack_from(">HH", octets)
+    while len(raw) >= 4:
+        kind, short = struct.unpack_from(">HH", raw)
         if kind & 0x8000:
             found.append((kind & 0x7fff, short))
-            octets = octets[4:]
+            raw = raw[4:]
         else:
-            found.append((kind, octets[4:4 + short]))
-            octets = octets[4 + short:]
+            found.append((kind, raw[4:4 + short]))
+            raw = raw[4 + short:]
     return found
 
 
-def show_attributes(octets, names, indent):
-    for kind, content in attributes(octets):
+def show_attributes(raw, names, indent):
+    for kind, content in attributes(raw):
         print(f"{indent}{names.get(kind, kind)}: {content if isinstance(content, int) else content.hex()}")
 
 
-def identity(octets):
+def identity(raw):
     """Parses an identity in a SAK or SAT payload: type, port, one-byte length and data."""
-    kind, port, length = struct.unpack_from(">BHB", octets)
-    return f"type {kind} port {port} {octets[4:4 + length].hex()}", octets[4 + length:]
+    kind, port, length = struct.unpack_from(">BHB", raw)
+    return f"type {kind} port {port} {raw[4:4 + length].hex()}", raw[4 + length:]
 
 
-def payloads(kind, octets):
+def payloads(kind, raw):
     """Parses a payload chain. Returns [(type, payload including header)] and the trailing padding."""
     found = []
     while kind:
-        following, length = struct.unpack_from(">BxH", octets) if len(octets) >= 4 else (0, 0)
-        if not 4 <= length <= len(octets):
+        following, length = struct.unpack_from(">BxH", raw) if len(raw) >= 4 else (0, 0)
+        if not 4 <= length <= len(raw):
             sys.exit("invalid payload length: the message is truncated or a secret is wrong")
-        found.append((kind, octets[:length]))
-        kind, octets = following, octets[length:]
-    return found, octets
+        found.append((kind, raw[:length]))
+        kind, raw = following, raw[length:]
+    return found, raw
 
 
 def key_packets(kd):
     """Parses a KD payload into [(type, SPI, attributes)]."""
-    found, octets = [], kd[8:]
-    while octets:
-        kind, length, size = struct.unpack_from(">BxHB", octets)
-        found.append((kind, octets[5:5 + size], octets[5 + size:length]))
-        octets = octets[length:]
+    found, raw = [], kd[8:]
+    while raw:
+        kind, length, size = struct.unpack_from(">BxHB", raw)
+        found.append((kind, raw[5:5 + size], raw[5 + size:length]))
+        raw = raw[length:]
     return found
 
 
-def show(kind, octets, indent="  "):
-    body, inner = octets[4:], indent + "  "
-    print(f"{indent}{PAYLOAD.get(kind, kind)}, {len(octets)} octets", end="")
+def show(kind, raw, indent="  "):
+    body, inner = raw[4:], indent + "  "
+    print(f"{indent}{PAYLOAD.get(kind, kind)}, {len(raw)} bytes", end="")
     if kind == 1:
         following = struct.unpack_from(">H", body, 8)[0]
         print(f": DOI {struct.unpack_from('>I', body)[0]}" + ("" if following else f" {body[8:].hex()}"))
@@ -126,7 +126,7 @@ def show(kind, octets, indent="  "):
         show_attributes(body, GAP, inner)
     elif kind == 17:
         print()
-        for packet, spi, content in key_packets(octets):
+        for packet, spi, content in key_packets(raw):
             name, names = KD.get(packet, (packet, {}))
             print(f"{inner}{name} packet, SPI {spi.hex() or 'none'}")
             show_attributes(content, names, inner + "  ")
@@ -161,7 +161,7 @@ class MainMode:
     """Phase 1 keys, derived from the first four main mode messages."""
 
     def __init__(self, messages, psk, private):
-        content = [{kind: octets[4:] for kind, octets in payloads(each[16], each[28:])[0]} for each in messages]
+        content = [{kind: raw[4:] for kind, raw in payloads(each[16], each[28:])[0]} for each in messages]
         self.sa, self.cookies = content[0][1], messages[1][:16]
         transform = dict(attributes(content[1][1][24:]))  # Skip the DOI, situation, and proposal and transform headers.
         self.hash = {2: hashlib.sha1, 4: hashlib.sha256}[transform[2]]
@@ -178,8 +178,8 @@ class MainMode:
         self.a = derive(d, 1)
         e = derive(self.a, 2)
         self.iv = self.hash(self.public[0] + self.public[1]).digest()[:16]
-        for name, octets in ("SKEYID", self.skeyid), ("SKEYID_d", d), ("SKEYID_a", self.a), ("SKEYID_e", e):
-            value(name, octets)
+        for name, raw in ("SKEYID", self.skeyid), ("SKEYID_d", d), ("SKEYID_a", self.a), ("SKEYID_e", e):
+            value(name, raw)
         size = transform.get(14, 128) // 8
         material = e
         if len(e) < size:  # SHA-1 with AES-192 or AES-256
@@ -219,7 +219,7 @@ def main():
             pull = pulls.setdefault(number, {"seen": 0, "nonces": [b"", b""]})
             pull["seen"] += 1
             name += f" {pull['seen']}"
-        print(f"\n# {name}, {length} octets")
+        print(f"\n# {name}, {length} bytes")
         if flags & 1:
             if exchange == 2:
                 key, iv = phase1.key, phase1.iv
@@ -241,9 +241,9 @@ def main():
             body = aes_cbc(key, iv, body)
         found, padding = payloads(first, body)
         body = body[:len(body) - len(padding)]
-        content = {kind: octets[4:] for kind, octets in found}
-        for kind, octets in found:
-            show(kind, octets)
+        content = {kind: raw[4:] for kind, raw in found}
+        for kind, raw in found:
+            show(kind, raw)
         if exchange == 2 and len(opening) == 4:
             phase1 = MainMode(opening, secrets["pre-shared key"], secrets["private value"])
         elif exchange == 2 and len(opening) > 4:
@@ -258,7 +258,7 @@ def main():
             head = message[:24] + struct.pack(">I", 28 + len(body))
             digest = hashlib.sha256(b"rekey" + head + body[:-4 - len(content[9])]).digest()
             value(f"digest of PUSH {int.from_bytes(content[18], 'big')}", digest, signed(kek["public"], content[9])[-32:])
-            print(f"  padding of {len(padding)} octets")
+            print(f"  padding of {len(padding)} bytes")
             acks = [kek]
         elif exchange == 35 and acks[0]["spi"] == message[:16]:
             # RFC 8263 is ambiguous about whether the length in this derivation is 256 or 512 bits.

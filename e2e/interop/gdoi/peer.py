@@ -83,10 +83,10 @@ class Member:
 
     def accept(self, datagram, sender):
         spi, kek = datagram[:16], self.keks[datagram[:16]]
-        found, octets = probe.opened(datagram, kek["key"], kek["iv"])
+        found, raw = probe.opened(datagram, kek["key"], kek["iv"])
         sequence = int.from_bytes(found[SEQ], "big")
         name, prefix = HASHES[kek["hash"]]
-        digest = hashlib.new(name, probe.signed_part(datagram, octets, found[SIG])).digest()
+        digest = hashlib.new(name, probe.signed_part(datagram, raw, found[SIG])).digest()
         public_key = serialization.load_der_public_key(kek["public"])
         signed = public_key.recover_data_from_signature(found[SIG], padding.PKCS1v15(), None)
         form = {prefix + digest: "DigestInfo", digest: "BareHash"}.get(signed)

@@ -11,9 +11,9 @@ import struct
 import subprocess
 
 
-def value(name, octets):
-    print(f"{name} = {octets.hex()}")
-    return octets
+def value(name, raw):
+    print(f"{name} = {raw.hex()}")
+    return raw
 
 
 def fixed(name, length):
@@ -35,8 +35,8 @@ def basic(kind, number):
     return struct.pack(">HH", 0x8000 | kind, number)
 
 
-def variable(kind, octets):
-    return struct.pack(">HH", kind, len(octets)) + octets
+def variable(kind, raw):
+    return struct.pack(">HH", kind, len(raw)) + raw
 
 
 def prime():
@@ -52,14 +52,14 @@ def sequence(*parts):
     content = b""
     for part in parts:
         if isinstance(part, int):
-            octets = part.to_bytes(part.bit_length() // 8 + 1, "big")
-            part = b"\2" + size(octets) + octets
+            raw = part.to_bytes(part.bit_length() // 8 + 1, "big")
+            part = b"\2" + size(raw) + raw
         content += part
     return b"\x30" + size(content) + content
 
 
-def size(octets):
-    length = len(octets)
+def size(raw):
+    length = len(raw)
     return bytes([length]) if length < 128 else b"\x82" + struct.pack(">H", length) if length > 255 else bytes([0x81, length])
 
 

@@ -18,23 +18,23 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Whether everything about the group is in order
+    - description: Whether the group is fully operational
       jsonPath: .status.conditions[?(@.type=='Ready')].status
       name: Ready
       type: string
-    - description: Key servers ready, of those asked for
+    - description: Ready and desired key servers
       jsonPath: .status.keyServers.summary
       name: KeyServers
       type: string
-    - description: Key server that makes the keys
+    - description: Key server that generates the keys
       jsonPath: .status.keyServers.primary
       name: Primary
       type: string
-    - description: Members registered, of those expected
+    - description: Registered and expected members
       jsonPath: .status.members.summary
       name: Members
       type: string
-    - description: Whether members may send
+    - description: Whether members send encrypted traffic
       jsonPath: .spec.direction
       name: Direction
       type: string
@@ -46,12 +46,12 @@ spec:
       jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
-    - description: Number of the group on the wire
+    - description: Group ID used on the wire
       jsonPath: .spec.groupID
       name: ID
       priority: 1
       type: integer
-    - description: How rekeys reach the members
+    - description: Transport of rekey messages
       jsonPath: .spec.rekey.transport
       name: Transport
       priority: 1
@@ -61,12 +61,12 @@ spec:
       name: SAs
       priority: 1
       type: integer
-    - description: Number of the current generation of keys
+    - description: Current key epoch
       jsonPath: .status.keys.epoch
       name: Epoch
       priority: 1
       type: integer
-    - description: Why the group is ready or not
+    - description: Reason of the Ready condition
       jsonPath: .status.conditions[?(@.type=='Ready')].reason
       name: Reason
       priority: 1
@@ -76,10 +76,10 @@ spec:
       openAPIV3Schema:
         description: >-
           A GetVpnGroup is a group of members that encrypt traffic among themselves with
-          shared keys, and the key servers that register them and hand out the keys.
+          shared keys, and the key servers that register them and distribute the keys.
         properties:
           apiVersion:
-            description: "Version of this object's form: `getvpn.dev/v1alpha1`."
+            description: "API version of this object: `getvpn.dev/v1alpha1`."
             maxLength: 256
             type: string
           kind:
@@ -96,16 +96,18 @@ spec:
                 type: string
             type: object
           spec:
-            description: What you want.
+            description: Desired state.
             properties:
               allowedNamespaces:
                 description: |-
-                  Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`. Members of a namespace that
-                  is no longer allowed are evicted.
+                  Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`.
+                  Members of a namespace that is no longer allowed are evicted.
                 properties:
                   from:
                     default: Same
-                    description: "`Same`: no other namespace. `Selector`: those that `names` lists or `selector` matches. `All`: every namespace."
+                    description: |-
+                      `Same`: only the group's namespace. `Selector`: also the namespaces that `names` lists or
+                      `selector` matches. `All`: every namespace.
                     enum:
                     - Same
                     - Selector
@@ -126,31 +128,32 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a key. `Sidecar`: they may
-                      use either placement. Sidecars that already run stay members until their certificates expire.
+                      `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a
+                      key. `Sidecar`: they may use either placement. Sidecars that already run stay members until
+                      their certificates expire.
                     enum:
                     - Sidecar
                     - Node
                     type: string
                   selector:
-                    description: >-
-                      Selects allowed namespaces by their labels. Everyone who may label a namespace
-                      can then join the group.
+                    description: |-
+                      Selects allowed namespaces by label. Any user who can label a namespace can then add it to
+                      the group.
                     properties:
                       matchExpressions:
-                        description: Further conditions on labels.
+                        description: Additional set-based label requirements.
                         items:
-                          description: What is asked of one label.
+                          description: A requirement on one label.
                           properties:
                             key:
-                              description: Name of the label.
+                              description: The label key.
                               maxLength: 317
                               minLength: 1
                               type: string
                             operator:
                               description: |-
-                                `In`: it has one of the values. `NotIn`: it has none of them, or is not there. `Exists`: it is there. `DoesNotExist`: it is
-                                not.
+                                `In`: the label has one of `values`. `NotIn`: the label is absent or has none of `values`.
+                                `Exists`: the label is present. `DoesNotExist`: the label is absent.
                               enum:
                               - In
                               - NotIn
@@ -158,7 +161,7 @@ spec:
                               - DoesNotExist
                               type: string
                             values:
-                              description: The values.
+                              description: Label values for the `In` and `NotIn` operators.
                               items:
                                 maxLength: 63
                                 type: string
@@ -182,7 +185,7 @@ spec:
                         additionalProperties:
                           maxLength: 1024
                           type: string
-                        description: Labels with their values.
+                        description: Labels that must be present with exactly these values.
                         maxProperties: 16
                         type: object
                     type: object
@@ -204,23 +207,26 @@ spec:
               authentication:
                 default:
                   mode: Certificate
-                description: How members and key servers prove who they are.
+                description: Mutual authentication of members and key servers.
                 properties:
                   certificate:
-                    description: Where certificates come from. May be set only when `mode` is 'Certificate'.
+                    description: >-
+                      Issuer and lifetime of certificates. May be set only when `mode` is
+                      'Certificate'.
                     properties:
                       durationSeconds:
                         default: 7776000
-                        description: Seconds a certificate is valid.
+                        description: Validity period of a certificate, in seconds.
                         format: int32
                         maximum: 31536000
                         minimum: 3600
                         type: integer
                       expiredMembers:
                         description: |-
-                          What happens to a member whose certificate has expired and that has not registered with a new one. `Exclude`: the
-                          others get new keys, and it may register again with a valid certificate. `Keep`: it stays a member for as long as it
-                          acknowledges rekeys.
+                          Handling of a member whose certificate has expired and that has not re-registered with a new
+                          certificate. `Exclude`: the other members get new keys, and the member may register again
+                          with a valid certificate. `Keep`: the member remains in the group as long as it acknowledges
+                          rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -228,15 +234,16 @@ spec:
                       issuer:
                         default: Internal
                         description: |-
-                          `Internal`: the operator's own authority signs. `CertManager` is refused. `Secret`: you provide that of the key
-                          servers; members in pods get theirs from the operator.
+                          Certificate issuer. `Internal`: the operator's own CA. `Secret`: you provide the key
+                          servers' certificate, and the operator issues certificates to members in pods. `CertManager`
+                          is not supported and is rejected.
                         enum:
                         - Internal
                         - CertManager
                         - Secret
                         type: string
                       issuerRef:
-                        description: The cert-manager issuer to ask. Set exactly when `issuer` is 'CertManager'.
+                        description: The cert-manager issuer. Must be set if and only if `issuer` is 'CertManager'.
                         properties:
                           kind:
                             default: Issuer
@@ -255,15 +262,15 @@ spec:
                         type: object
                       renewBeforeSeconds:
                         default: 2592000
-                        description: Seconds before it expires at which a certificate is renewed.
+                        description: Time before expiry at which a certificate is renewed, in seconds.
                         format: int32
                         maximum: 31536000
                         minimum: 300
                         type: integer
                       secretRef:
                         description: |-
-                          Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate. Set exactly when
-                          `issuer` is 'Secret'.
+                          Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate.
+                          Must be set if and only if `issuer` is 'Secret'.
                         properties:
                           name:
                             description: Name of the Secret, in the same namespace.
@@ -286,15 +293,17 @@ spec:
                       rule: (self.issuer == 'CertManager') == has(self.issuerRef)
                   mode:
                     default: Certificate
-                    description: "`Certificate`: by X.509 certificates. `PreSharedKey`: by a secret that member and key server both know."
+                    description: |-
+                      Authentication method. `Certificate`: X.509 certificates. `PreSharedKey`: a secret shared by
+                      the member and the key server.
                     enum:
                     - Certificate
                     - PreSharedKey
                     type: string
                   preSharedKeySecretRef:
-                    description: >-
-                      Secret with the pre-shared keys, one entry for each host name or IPv4 address,
-                      and `key` for pods. Set exactly when `mode` is 'PreSharedKey'.
+                    description: |-
+                      Secret with the pre-shared keys: one entry per host name or IPv4 address, and the entry
+                      `key` for pods. Must be set if and only if `mode` is 'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -315,7 +324,7 @@ spec:
               authorization:
                 default:
                   mode: Disabled
-                description: Which authenticated members may join this group.
+                description: Restricts which authenticated members may join this group.
                 properties:
                   addresses:
                     description: Addresses that members may register from.
@@ -332,8 +341,8 @@ spec:
                     x-kubernetes-list-type: set
                   hostnames:
                     description: |-
-                      Domain names that may join, when members identify themselves with `Hostname`; '*' stands for any run of characters,
-                      as in `*.branch.example`.
+                      Domain names that may join when `identity` is `Hostname`; '*' matches any sequence of
+                      characters, as in `*.branch.example`.
                     items:
                       maxLength: 253
                       minLength: 1
@@ -345,17 +354,18 @@ spec:
                   mode:
                     default: Disabled
                     description: |-
-                      `Disabled`: everyone who is authenticated may join. `Certificate`: those whose certificate has one of `subjects`.
-                      `PreSharedKey`: members that register from one of `addresses` and with one of `hostnames`, if these are set.
+                      Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
+                      member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
+                      `addresses` and `hostnames`, whichever of them are set.
                     enum:
                     - Disabled
                     - Certificate
                     - PreSharedKey
                     type: string
                   subjects:
-                    description: >-
-                      Subjects that may join, as distinguished names such as
-                      `CN=*,OU=Branches,O=Example`; '*' stands for any run of characters.
+                    description: |-
+                      Certificate subjects that may join, as distinguished names such as
+                      `CN=*,OU=Branches,O=Example`; '*' matches any sequence of characters.
                     items:
                       maxLength: 256
                       minLength: 1
@@ -373,26 +383,28 @@ spec:
                   message: "`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise"
                   rule: (self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))
               description:
-                description: What the group is for, in your own words.
+                description: Free-form description of the group.
                 maxLength: 256
                 type: string
               direction:
                 default: Bidirectional
                 description: |-
-                  Whether members send encrypted traffic. `Bidirectional`: they send and receive. `ReceiveOnly`: they accept encrypted
-                  traffic but still send unencrypted, so that you can migrate an existing network step by step.
+                  Whether members send encrypted traffic. `Bidirectional`: they send and receive.
+                  `ReceiveOnly`: they accept encrypted traffic but still send unencrypted, so that you can
+                  migrate an existing network step by step.
                 enum:
                 - Bidirectional
                 - ReceiveOnly
                 type: string
               externalKeyServers:
                 description: |-
-                  Uses key servers that the operator does not run, such as those of an existing GET VPN network. They decide the rules,
-                  who may join, and how keys change: the group has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
+                  Uses key servers that the operator does not manage, such as those of an existing GET VPN
+                  network. These servers control the traffic rules, membership and rekeying. The group
+                  therefore has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
                   `rekey` have no effect. An existing group cannot switch to or from this field.
                 properties:
                   addresses:
-                    description: Their IP addresses, in the order in which members try them.
+                    description: IP addresses of the key servers, in the order in which members try them.
                     items:
                       maxLength: 45
                       minLength: 1
@@ -405,7 +417,9 @@ spec:
                     - message: must be IP addresses, for example '192.0.2.10'
                       rule: self.all(address, isIP(address))
                   groupAddress:
-                    description: "With GDOI: the IPv4 address that names the group, where they know it by no number."
+                    description: |-
+                      GDOI only: the IPv4 address that identifies the group, if the key servers do not use a
+                      numeric group ID.
                     maxLength: 15
                     type: string
                     x-kubernetes-validations:
@@ -413,8 +427,8 @@ spec:
                       rule: isIP(self) && ip(self).family() == 4
                   hostnames:
                     description: |-
-                      Domain names by which they identify themselves. Required for G-IKEv2, where a leading `*.` stands for any host below. With
-                      GDOI they may go by their addresses instead.
+                      FQDN identities of the key servers. Required for G-IKEv2, where a leading `*.` matches any
+                      subdomain. With GDOI, key servers may use their addresses as identities instead.
                     items:
                       maxLength: 253
                       minLength: 1
@@ -425,14 +439,16 @@ spec:
                     x-kubernetes-list-type: set
                   port:
                     default: 848
-                    description: Their UDP port for registration.
+                    description: UDP port on which the key servers accept registrations.
                     format: int32
                     maximum: 65535
                     minimum: 1
                     type: integer
                   protocol:
                     default: G-IKEv2
-                    description: "What they speak: `G-IKEv2` or `GDOI`. Members never try the other one."
+                    description: |-
+                      Protocol of the key servers: `G-IKEv2` or `GDOI`. Members never fall back to the other
+                      protocol.
                     enum:
                     - G-IKEv2
                     - GDOI
@@ -453,9 +469,7 @@ spec:
                   message: "`groupAddress` may be set only when `protocol` is 'GDOI'"
                   rule: self.protocol == 'GDOI' || !has(self.groupAddress)
               groupID:
-                description: >-
-                  Number of the group, which members name when they register. It cannot be
-                  changed.
+                description: Group ID that members request when they register. It cannot be changed.
                 format: int32
                 maximum: 2147483647
                 minimum: 0
@@ -466,17 +480,17 @@ spec:
               identity:
                 default: Address
                 description: |-
-                  How a member identifies itself: with its `Hostname` (an FQDN) or with the `DistinguishedName` of its certificate.
-                  `Address` has the same effect as `Hostname`.
+                  Type of a member's IKE identity: its `Hostname` (an FQDN) or the `DistinguishedName` of its
+                  certificate. `Address` has the same effect as `Hostname`.
                 enum:
                 - Address
                 - Hostname
                 - DistinguishedName
                 type: string
               keyServers:
-                description: >-
-                  The group's own set of key servers. Exactly one of `keyServers`,
-                  `keyServersFrom` and `externalKeyServers` is set.
+                description: |-
+                  The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and
+                  `externalKeyServers` is set.
                 properties:
                   deadPeerDetection:
                     default:
@@ -485,14 +499,15 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      How key servers detect that one of them is gone. Accepted for imported policies and not used: key servers check each
-                      other several times a second. Members are not checked.
+                      Dead peer detection between key servers. Accepted for imported policies but ignored: key
+                      servers check each other several times a second. Members are not checked.
                     properties:
                       mode:
                         default: Periodic
                         description: |-
-                          `Periodic`: check every period, as key servers do. `OnDemand`: check only when in doubt. `Disabled`: do not check.
-                          The last two have no effect, and the group's condition says so.
+                          DPD mode. `Periodic`: check at a fixed interval, which key servers always do. `OnDemand`:
+                          check only when a peer seems unresponsive. `Disabled`: do not check. `OnDemand` and
+                          `Disabled` have no effect, which a condition of the group reports.
                         enum:
                         - Periodic
                         - OnDemand
@@ -500,14 +515,14 @@ spec:
                         type: string
                       periodSeconds:
                         default: 10
-                        description: Seconds between two checks of a silent key server.
+                        description: Seconds between liveness checks of an idle key server.
                         format: int32
                         maximum: 3600
                         minimum: 10
                         type: integer
                       retryLimit:
                         default: 5
-                        description: Unanswered retries after which the key server counts as gone.
+                        description: Number of unanswered retries after which a key server is considered dead.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -521,15 +536,17 @@ spec:
                         type: integer
                     type: object
                   image:
-                    description: >-
-                      Container image of the key servers; empty for the one that belongs to the
-                      operator's version.
+                    description: |-
+                      Container image of the key servers. Defaults to the image that matches the operator's
+                      version.
                     maxLength: 512
                     minLength: 1
                     type: string
                   logLevel:
                     default: Info
-                    description: "How much key servers log: `Error`, `Warn`, `Info`, `Debug` or `Trace`. A change restarts them one by one."
+                    description: |-
+                      Log level of the key servers: `Error`, `Warn`, `Info`, `Debug` or `Trace`. A change triggers
+                      a rolling restart.
                     enum:
                     - Error
                     - Warn
@@ -538,7 +555,7 @@ spec:
                     - Trace
                     type: string
                   placement:
-                    description: Which nodes the key servers may run on, and how they are spread.
+                    description: Node selector, tolerations and topology spread of the key server pods.
                     properties:
                       nodeSelector:
                         additionalProperties:
@@ -553,25 +570,27 @@ spec:
                           description: A taint that pods tolerate.
                           properties:
                             effect:
-                              description: "Effect of the tolerated taints: `NoSchedule`, `PreferNoSchedule` or `NoExecute`; absent for all."
+                              description: |-
+                                Taint effect to tolerate: `NoSchedule`, `PreferNoSchedule` or `NoExecute`. If absent, all
+                                effects match.
                               enum:
                               - NoSchedule
                               - PreferNoSchedule
                               - NoExecute
                               type: string
                             key:
-                              description: Key of the taint; absent for any.
+                              description: Key of the taint. If absent, all keys match.
                               maxLength: 316
                               type: string
                             operator:
                               default: Exists
-                              description: "`Exists`: any value. `Equal`: the value given."
+                              description: "`Exists`: matches any taint value. `Equal`: matches only `value`."
                               enum:
                               - Exists
                               - Equal
                               type: string
                             value:
-                              description: Value of the taint. Set exactly when `operator` is 'Equal'.
+                              description: Value of the taint. Must be set if and only if `operator` is 'Equal'.
                               maxLength: 63
                               type: string
                           type: object
@@ -583,27 +602,29 @@ spec:
                         type: array
                         x-kubernetes-list-type: atomic
                       topologySpread:
-                        description: >-
-                          How evenly the key servers are spread over zones or nodes. Without an entry
-                          they are spread over nodes where possible.
+                        description: |-
+                          Constraints for spreading the key servers across zones or nodes. By default, they are spread
+                          across nodes where possible.
                         items:
-                          description: How evenly pods are spread over one kind of place.
+                          description: A topology spread constraint for the key server pods.
                           properties:
                             maxSkew:
                               default: 1
-                              description: Largest allowed difference in the number of pods between two places.
+                              description: Maximum difference in the number of pods between two topology domains.
                               format: int32
                               maximum: 8
                               minimum: 1
                               type: integer
                             topologyKey:
-                              description: Node label that names the place, such as `topology.kubernetes.io/zone`.
+                              description: >-
+                                Node label that identifies the topology domain, such as
+                                `topology.kubernetes.io/zone`.
                               maxLength: 316
                               minLength: 1
                               type: string
                             whenUnsatisfiable:
                               default: ScheduleAnyway
-                              description: "What happens to a pod that would break the limit: `ScheduleAnyway` or `DoNotSchedule`."
+                              description: "Handling of a pod that would exceed `maxSkew`: `ScheduleAnyway` or `DoNotSchedule`."
                               enum:
                               - ScheduleAnyway
                               - DoNotSchedule
@@ -624,32 +645,35 @@ spec:
                         additionalProperties:
                           maxLength: 1024
                           type: string
-                        description: Annotations. Those the operator sets itself win.
+                        description: Additional pod annotations. Annotations set by the operator take precedence.
                         maxProperties: 32
                         type: object
                       labels:
                         additionalProperties:
                           maxLength: 1024
                           type: string
-                        description: Labels. Those the operator sets itself win.
+                        description: Additional pod labels. Labels set by the operator take precedence.
                         maxProperties: 32
                         type: object
                     type: object
                   priorities:
                     description: |-
-                      Which key servers are preferred as primary: the highest priority wins. Those not listed have 100, 95, 90 and so on by
-                      their ordinal. A key server that comes back does not replace the current primary.
+                      Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
+                      100, 95, 90 and so on by ordinal. A key server that recovers does not preempt the current
+                      primary.
                     items:
-                      description: Priority of one key server in the choice of the primary.
+                      description: Priority of one key server for becoming primary.
                       properties:
                         ordinal:
-                          description: "The key server: the number at the end of its pod's name."
+                          description: "Ordinal of the key server: the number at the end of its pod's name."
                           format: int32
                           maximum: 7
                           minimum: 0
                           type: integer
                         priority:
-                          description: Higher is preferred; the highest address breaks a tie.
+                          description: >-
+                            Priority of the key server. The highest priority wins, and the highest address
+                            breaks a tie.
                           format: int32
                           maximum: 100
                           minimum: 1
@@ -668,12 +692,12 @@ spec:
                     maxLength: 253
                     type: string
                   registration:
-                    description: How members choose among the key servers.
+                    description: Order in which members try the key servers.
                     properties:
                       defaultOrder:
                         description: |-
-                          Order in which members try the key servers, by ordinal. Those not listed come last, by ordinal. A GroupMember
-                          may set its own.
+                          Order in which members try the key servers, as a list of ordinals. Unlisted key servers are
+                          tried last, in ordinal order. A GroupMember may override it.
                         items:
                           format: int32
                           maximum: 7
@@ -687,15 +711,16 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface of the key server that answers registrations; empty for any. Accepted for imported policies and not
-                          used: key servers answer on every interface.
+                          Network interface on which key servers accept registrations; empty for any. Accepted for
+                          imported policies but ignored: key servers listen on every interface.
                         maxLength: 15
                         type: string
                       selection:
                         default: InOrder
                         description: |-
-                          `InOrder`: every member starts with the first key server. `Spread`: members start with different ones and continue in
-                          order, which spreads registrations evenly. The order of a GroupMember takes precedence.
+                          Strategy for selecting the first key server to try. `InOrder`: every member starts with the
+                          first key server. `Spread`: members start with different key servers and continue in order,
+                          which balances registrations. A GroupMember's own order takes precedence.
                         enum:
                         - InOrder
                         - Spread
@@ -703,9 +728,9 @@ spec:
                     type: object
                   replicas:
                     default: 3
-                    description: >-
-                      How many key servers. At most five of them vote; more than five add capacity
-                      for registrations.
+                    description: |-
+                      Number of key servers. At most five are Raft voters; additional servers add registration
+                      capacity.
                     format: int32
                     maximum: 8
                     minimum: 1
@@ -731,8 +756,8 @@ spec:
                           - message: must be a quantity greater than 0, for example '1Gi' or '500m'
                             rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
                         description: |-
-                          Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities written as strings, such as
-                          `500m` or `128Mi`.
+                          Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities
+                          written as strings, such as `500m` or `128Mi`.
                         maxProperties: 8
                         type: object
                     type: object
@@ -741,7 +766,7 @@ spec:
                       natTraversalPort: 4500
                       port: 848
                       type: ClusterIP
-                    description: How members reach the key servers.
+                    description: The Service through which members reach the key servers.
                     properties:
                       annotations:
                         additionalProperties:
@@ -752,15 +777,15 @@ spec:
                         type: object
                       natTraversalPort:
                         default: 4500
-                        description: >-
-                          UDP port for registration through address translation, also through this
-                          Service. It is 4500 and cannot be another.
+                        description: |-
+                          UDP port for registration through a NAT, which includes registration through this Service.
+                          Must be 4500.
                         format: int32
                         maximum: 65535
                         minimum: 1
                         type: integer
                         x-kubernetes-validations:
-                        - message: must be 4500; members use no other port through address translation
+                        - message: must be 4500; members use only this port for NAT traversal
                           rule: self == 4500
                       port:
                         default: 848
@@ -772,9 +797,10 @@ spec:
                       type:
                         default: ClusterIP
                         description: |-
-                          `LoadBalancer` for members outside of the cluster. `ClusterIP` for members in it, and for others if your network
-                          routes to that address. `NodePort` only behind your own load balancer or address translation that offers `port` and
-                          4500 to members: they do not use node ports.
+                          Service type. Use `LoadBalancer` for members outside the cluster. Use `ClusterIP` for
+                          members inside the cluster, or for external members that have a route to the cluster IP.
+                          Members never connect to node ports, so use `NodePort` only behind your own load balancer or
+                          NAT that exposes `port` and 4500.
                         enum:
                         - ClusterIP
                         - NodePort
@@ -785,7 +811,7 @@ spec:
                     default:
                       retention: Retain
                       size: 1Gi
-                    description: The volume each key server keeps its state on.
+                    description: The persistent volume of each key server.
                     properties:
                       className:
                         description: >-
@@ -795,7 +821,9 @@ spec:
                         type: string
                       retention:
                         default: Retain
-                        description: "What happens to the volumes when the group is deleted: `Retain` keeps them, `Delete` deletes them."
+                        description: |-
+                          Retention policy for the volumes when the group is deleted: `Retain` keeps them, `Delete`
+                          deletes them.
                         enum:
                         - Retain
                         - Delete
@@ -826,11 +854,11 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Uses the key servers of another group. Members must then be authorized for each group. An existing group cannot
-                  switch between `keyServers` and this field.
+                  Uses the key servers of another group. Members must then be authorized for each group. An
+                  existing group cannot switch between `keyServers` and this field.
                 properties:
                   groupRef:
-                    description: The group that has the key servers, in the same namespace.
+                    description: The group that owns the key servers, in the same namespace.
                     properties:
                       name:
                         description: Name of the GetVpnGroup.
@@ -839,8 +867,8 @@ spec:
                         type: string
                       namespace:
                         description: |-
-                          Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
-                          the GroupMember's namespace in `allowedNamespaces`.
+                          Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
+                          set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
                         maxLength: 63
                         minLength: 1
                         type: string
@@ -861,21 +889,24 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Lets the operator start and stop encryption in steps that lose no traffic. The `direction` of the group and of its
-                  GroupMembers is then the goal. Traffic that flows already stays unencrypted until its members are ready.
+                  Lets the operator enable and disable encryption in steps, without losing traffic. The
+                  `direction` of the group and of its GroupMembers then specifies the target state. Existing
+                  traffic stays unencrypted until the members involved are ready.
                 properties:
                   holdSeconds:
                     default: 30
-                    description: >-
-                      Seconds for which the operator watches members before they start to drop
-                      unencrypted packets.
+                    description: |-
+                      Seconds for which the operator watches members before they start to drop unencrypted
+                      packets.
                     format: int32
                     maximum: 3600
                     minimum: 1
                     type: integer
                   mode:
                     default: Automatic
-                    description: "`Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step towards more encryption."
+                    description: |-
+                      `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step
+                      towards more encryption.
                     enum:
                     - Automatic
                     - Paused
@@ -883,8 +914,9 @@ spec:
                   onFailure:
                     default: RollBack
                     description: |-
-                      What happens if members fail during that time. `RollBack`: they send unencrypted again until you retry. `Hold`: they
-                      stay at their step until the failure is gone.
+                      Action if members fail during the hold period. `RollBack`: members revert to sending
+                      unencrypted until you retry. `Hold`: members stay at their current step until the failure
+                      clears.
                     enum:
                     - RollBack
                     - Hold
@@ -892,16 +924,16 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      What happens if a member cannot take over an open connection to a Service. `Wait`: the step waits until the connection
-                      ends. `Reset`: the step goes ahead and breaks the connection.
+                      Action if a member cannot take over an open connection to a Service. `Wait`: the step waits
+                      until the connection closes. `Reset`: the step proceeds and breaks the connection.
                     enum:
                     - Wait
                     - Reset
                     type: string
                   waves:
                     description: |-
-                      The order in which namespaces start to encrypt under a rule between members. A wave starts when the earlier ones are
-                      complete. Namespaces that are not listed form the last wave.
+                      The order in which namespaces start encrypting under a member-to-member rule. Each wave
+                      starts when all earlier waves are complete. Unlisted namespaces form the last wave.
                     items:
                       description: Namespaces that migrate at the same time.
                       properties:
@@ -925,9 +957,10 @@ spec:
               multicastDelivery:
                 default: Multicast
                 description: |-
-                  How members send multicast traffic. `Multicast`: unchanged, in one packet that the network must deliver to all
-                  receivers. `HeadEndReplication`: the sender makes a copy for every other member and sends it by unicast, for networks
-                  without multicast, as most pod networks are. Costs the sender one packet for each member.
+                  Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
+                  network must deliver to all receivers. `HeadEndReplication`: the sender sends a unicast copy
+                  to every other member, at the cost of one packet per member. Use it on networks without
+                  multicast, which includes most pod networks.
                 enum:
                 - Multicast
                 - HeadEndReplication
@@ -949,16 +982,17 @@ spec:
                   requestLimit: 0
                   resourceThresholdPercent: 75
                   withoutQuorum: Register
-                description: The exchange in which a member registers.
+                description: Algorithms and limits of the registration exchange.
                 properties:
                   gdoi:
-                    description: Members that speak GDOI (RFC 6407), as routers do.
+                    description: Settings for members that use GDOI (RFC 6407), such as routers.
                     properties:
                       acknowledgements:
                         default: Required
                         description: |-
-                          Whether members acknowledge rekeys (RFC 8263). `Required`: one that does not is removed like any silent member.
-                          `Disabled`: for routers that cannot; key servers then never know whether a rekey has arrived.
+                          Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that does not
+                          acknowledge is removed like any unresponsive member. `Disabled`: for routers without
+                          acknowledgement support; key servers then cannot confirm that a rekey was delivered.
                         enum:
                         - Required
                         - Disabled
@@ -966,10 +1000,11 @@ spec:
                       mode:
                         default: Disabled
                         description: |-
-                          `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
-                          pre-shared key for its address. The group can then use only what
-                          GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
-                          G-IKEv2 are refused; such a group may use AES-CBC.
+                          Whether GDOI members may join. `Disabled`: GDOI requests are ignored. `Allowed`: GDOI
+                          members may join, each with an RSA certificate or a pre-shared key for its address. The
+                          group is then limited to features that GDOI supports, and the `Stalled` condition reports
+                          unsupported settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group
+                          may use AES-CBC.
                         enum:
                         - Disabled
                         - Allowed
@@ -978,15 +1013,18 @@ spec:
                       signatureEncoding:
                         default: DigestInfo
                         description: |-
-                          What these signatures sign. `DigestInfo`: the hash with its name, as usual. `BareHash`: the hash alone, for routers that
-                          refuse rekeys otherwise.
+                          Encoding of the hash in rekey signatures. `DigestInfo`: the standard encoding, with the hash
+                          and its algorithm identifier. `BareHash`: only the hash, for routers that otherwise reject
+                          rekeys.
                         enum:
                         - DigestInfo
                         - BareHash
                         type: string
                       signatureHash:
                         default: SHA256
-                        description: "Hash of the signatures of rekeys: `SHA256`, or `SHA1` for routers that have no other."
+                        description: |-
+                          Hash algorithm of rekey signatures: `SHA256`, or `SHA1` for routers that support no other
+                          hash.
                         enum:
                         - SHA256
                         - SHA1
@@ -995,8 +1033,8 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Seconds a key server keeps the association of a registration. Accepted for imported policies and not used: key
-                      servers close an association that was idle for ten seconds.
+                      Lifetime of a registration's IKE SA on the key server, in seconds. Accepted for imported
+                      policies but ignored: key servers close an IKE SA after ten idle seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1004,8 +1042,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Seconds a member keeps the association of a registration. Accepted for imported policies and not used, like
-                      `keyServerLifetimeSeconds`.
+                      Lifetime of a registration's IKE SA on the member, in seconds. Accepted for imported
+                      policies but ignored, like `keyServerLifetimeSeconds`.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1022,16 +1060,17 @@ spec:
                       encryption: AES256GCM
                       prf: SHA384
                     description: |-
-                      What may protect the exchange, best first. Members offer this, and a key server registers a member only with what
-                      the member's group names here, whatever other groups on the same key servers accept.
+                      IKE proposals for registration, in order of preference. Members offer these proposals. A key
+                      server accepts only these for this group, even if other groups on the same key servers allow
+                      more.
                     items:
                       description: One combination of algorithms for the registration exchange.
                       properties:
                         dhGroup:
                           default: X25519MLKEM768
                           description: |-
-                            Key exchange. `X25519MLKEM768` adds a post-quantum key encapsulation, so that traffic recorded today stays
-                            secret if X25519 is broken one day.
+                            Key exchange. `X25519MLKEM768` adds a post-quantum key encapsulation, so that traffic
+                            recorded today stays secret if X25519 is broken one day.
                           enum:
                           - X25519MLKEM768
                           - X25519
@@ -1060,8 +1099,9 @@ spec:
                   requestLimit:
                     default: 0
                     description: |-
-                      Largest number of registrations in progress at one key server; 0 for no limit. A member beyond the limit gets no
-                      answer and retries; registered members are not affected. Key servers of several groups apply the lowest limit.
+                      Maximum number of concurrent registrations per key server; 0 for no limit. A member over the
+                      limit gets no response and retries. Registered members are not affected. Key servers shared
+                      by several groups apply the lowest limit.
                     format: int32
                     maximum: 99999
                     minimum: 0
@@ -1069,8 +1109,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Percentage of its connection slots at which a key server refuses new members until some are free. It has 4,096 slots
-                      for unauthenticated members and 32,768 in total. Key servers of several groups apply the lowest percentage.
+                      Percentage of connection slots in use at which a key server rejects new members until slots
+                      are freed. A key server has 4,096 slots for unauthenticated members and 32,768 in total. Key
+                      servers shared by several groups apply the lowest percentage.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1078,8 +1119,9 @@ spec:
                   withoutQuorum:
                     default: Register
                     description: |-
-                      What a key server does with new members while it has no quorum. `Register`: it gives them the existing keys until the
-                      current one expires. `Refuse`: it refuses them. It creates no new key in either case.
+                      Handling of new members while a key server has no quorum. `Register`: members receive the
+                      existing keys until the current key expires. `Refuse`: registrations are rejected. No new
+                      keys are generated in either mode.
                     enum:
                     - Register
                     - Refuse
@@ -1101,29 +1143,33 @@ spec:
                     acknowledgementTimeoutSeconds: 10
                     batchSize: 30
                     evictionThreshold: 3
-                description: How new keys reach the members.
+                description: Delivery of new keys to the members.
                 properties:
                   kekLifetimeSeconds:
                     default: 86400
-                    description: Seconds the key lives that protects the rekeys themselves (KEK).
+                    description: >-
+                      Lifetime in seconds of the key encryption key (KEK), which protects rekey
+                      messages.
                     format: int32
                     maximum: 86400
                     minimum: 300
                     type: integer
                   leadTimeSeconds:
                     default: 120
-                    description: How many seconds before a key's end its successor is on its way at the latest.
+                    description: Minimum number of seconds before a key expires at which its replacement is sent.
                     format: int32
                     maximum: 3600
                     minimum: 10
                     type: integer
                   multicast:
-                    description: Where multicast rekeys go. Set exactly when `transport` is 'Multicast'.
+                    description: >-
+                      Destination of multicast rekeys. Must be set if and only if `transport` is
+                      'Multicast'.
                     properties:
                       address:
-                        description: >-
-                          Multicast address the rekeys are sent to. A rule that leaves this address
-                          unencrypted is added automatically.
+                        description: |-
+                          Multicast address the rekeys are sent to. A rule that leaves this address unencrypted is
+                          added automatically.
                         maxLength: 45
                         minLength: 2
                         type: string
@@ -1132,15 +1178,15 @@ spec:
                           rule: "isIP(self) && (ip(self).family() == 4 ? cidr('224.0.0.0/4').containsIP(self) && !cidr('224.0.0.0/24').containsIP(self) : cidr('ff00::/8').containsIP(self))"
                       hopLimit:
                         default: 32
-                        description: Routers a rekey may pass.
+                        description: IP TTL or hop limit of rekey packets.
                         format: int32
                         maximum: 255
                         minimum: 1
                         type: integer
                       interfaceName:
                         description: |-
-                          Network interface on which the key servers send rekeys; by default the one with their address. Members listen on all
-                          protected interfaces.
+                          Network interface on which the key servers send rekeys. Defaults to the interface that has
+                          the key server's address. Members listen on all protected interfaces.
                         maxLength: 15
                         minLength: 1
                         type: string
@@ -1154,8 +1200,8 @@ spec:
                       sources:
                         default: Any
                         description: |-
-                          Which senders members accept at this address. `Any`: all, since a rekey is signed. `KeyServers`: members join for
-                          packets of the key servers only (source-specific multicast: IGMPv3, MLDv2).
+                          Sources from which members accept multicast rekeys. `Any`: every source, since rekeys are
+                          signed. `KeyServers`: only the key servers, using source-specific multicast (IGMPv3, MLDv2).
                         enum:
                         - Any
                         - KeyServers
@@ -1167,18 +1213,18 @@ spec:
                     default:
                       attempts: 2
                       periodSeconds: 10
-                    description: How often a rekey is repeated.
+                    description: Retransmission of rekeys.
                     properties:
                       attempts:
                         default: 2
-                        description: Repetitions after the first copy.
+                        description: Number of retransmissions after the initial rekey.
                         format: int32
                         maximum: 10
                         minimum: 0
                         type: integer
                       periodSeconds:
                         default: 10
-                        description: Seconds between two copies.
+                        description: Seconds between retransmissions.
                         format: int32
                         maximum: 60
                         minimum: 10
@@ -1187,8 +1233,8 @@ spec:
                   signature:
                     default: RSAPSS3072
                     description: |-
-                      Algorithm that signs rekeys, so that a member cannot impersonate the key server. `RSAPSS3072`: RSASSA-PSS with
-                      SHA-256 and a key of 3072 bits. `Ed25519`: smaller and faster.
+                      Algorithm that signs rekeys, so that a member cannot impersonate the key server.
+                      `RSAPSS3072`: RSASSA-PSS with SHA-256 and a key of 3072 bits. `Ed25519`: smaller and faster.
                     enum:
                     - RSAPSS3072
                     - Ed25519
@@ -1210,7 +1256,9 @@ spec:
                         - message: "`rotationPeriodDays` must be 0 or greater than or equal to 30"
                           rule: self == 0 || self >= 30
                       secretRef:
-                        description: Secret with the key as encrypted PKCS#8. Set exactly when `source` is 'Secret'.
+                        description: >-
+                          Secret with the key as encrypted PKCS#8. Must be set if and only if `source` is
+                          'Secret'.
                         properties:
                           name:
                             description: Name of the Secret, in the same namespace.
@@ -1222,7 +1270,9 @@ spec:
                         type: object
                       source:
                         default: Generated
-                        description: "`Generated`: the key servers create it once and share it. `Secret`: you provide it."
+                        description: |-
+                          Source of the signing key. `Generated`: the key servers generate the key once and share it.
+                          `Secret`: you provide the key.
                         enum:
                         - Generated
                         - Secret
@@ -1235,8 +1285,8 @@ spec:
                   transport:
                     default: Unicast
                     description: |-
-                      `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the same packet; the network
-                      must support multicast, which pod networks rarely do.
+                      `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the
+                      same packet; the network must support multicast, which pod networks rarely do.
                     enum:
                     - Unicast
                     - Multicast
@@ -1250,14 +1300,14 @@ spec:
                     properties:
                       acknowledgementTimeoutSeconds:
                         default: 10
-                        description: Seconds a member has to acknowledge before the rekey is sent to it again.
+                        description: Seconds to wait for a member's acknowledgement before retransmitting the rekey.
                         format: int32
                         maximum: 60
                         minimum: 1
                         type: integer
                       batchSize:
                         default: 30
-                        description: Members that a rekey is sent to at a time.
+                        description: Number of members per batch of a unicast rekey.
                         format: int32
                         maximum: 1000
                         minimum: 1
@@ -1285,22 +1335,22 @@ spec:
                   lifetimeSeconds: 3600
                   prestagedKeys: 1
                   senderIDBits: 24
-                description: The keys that encrypt traffic (TEK).
+                description: Lifetimes and rollover of the traffic encryption keys (TEKs).
                 properties:
                   activationDelaySeconds:
                     default: 5
                     description: |-
-                      Seconds between the arrival of a key that is to be used at once and its first use for sending, so that every
-                      member can receive with it before anyone sends with it.
+                      Seconds that a member waits before sending with a new key that takes effect immediately. The
+                      delay lets all members install the key for receiving first.
                     format: int32
                     maximum: 60
                     minimum: 1
                     type: integer
                   deactivationDelaySeconds:
                     default: 15
-                    description: >-
-                      Seconds a replaced key is still accepted for receiving, so that packets in
-                      transit are not lost.
+                    description: |-
+                      Seconds for which a replaced key is still accepted for receiving, so that packets in transit
+                      are not lost.
                     format: int32
                     maximum: 120
                     minimum: 2
@@ -1308,17 +1358,15 @@ spec:
                   lifetimeKilobytes:
                     default: 4608000
                     description: |-
-                      Kilobytes one member may encrypt under a key before it is replaced. The limit that is reached first applies. A
-                      SecurityAssociation may set its own.
+                      Kilobytes that one member may encrypt with a key before the key is replaced. Whichever of
+                      the time and volume limits is reached first applies. A SecurityAssociation may override it.
                     format: int64
                     maximum: 4294967295
                     minimum: 2560
                     type: integer
                   lifetimeSeconds:
                     default: 3600
-                    description: >-
-                      Seconds a key encrypts traffic before the next one takes over. A
-                      SecurityAssociation may set its own.
+                    description: Lifetime of a traffic key in seconds. A SecurityAssociation may override it.
                     format: int32
                     maximum: 86400
                     minimum: 120
@@ -1326,8 +1374,9 @@ spec:
                   prestagedKeys:
                     default: 1
                     description: |-
-                      How many future keys every member holds beside the current one. If all key servers are lost, traffic continues for
-                      about this many more lifetimes. An eviction replaces the future keys too.
+                      Number of future keys that every member holds in addition to the current key. If all key
+                      servers are lost, traffic continues for about this many more key lifetimes. An eviction also
+                      replaces the future keys.
                     format: int32
                     maximum: 3
                     minimum: 0
@@ -1335,8 +1384,9 @@ spec:
                   senderIDBits:
                     default: 24
                     description: |-
-                      Bits of every packet's counter that name its sender. More bits allow more registrations before a new epoch of
-                      keys is needed; fewer leave each sender more packets: 2 to the power of 64 less this number.
+                      Number of bits of the 64-bit IV that hold the Sender-ID. More bits allow more registrations
+                      before a new key epoch is needed. Fewer bits allow more packets per sender: 2^(64 -
+                      `senderIDBits`).
                     enum:
                     - 8
                     - 12
@@ -1390,16 +1440,16 @@ spec:
               rule: "!has(self.externalKeyServers) || self.authentication.mode == 'PreSharedKey'"
             - fieldPath: .externalKeyServers
               message: >-
-                may not be added to a group that exists, nor removed from it; create the group
-                again under a new name
+                may not be added to or removed from an existing group; recreate the group under
+                a new name
               rule: has(self.externalKeyServers) == has(oldSelf.externalKeyServers)
             - fieldPath: .authorization.mode
               message: "`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set"
               rule: "!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'"
             - fieldPath: .keyServersFrom
               message: >-
-                may not be added to a group that exists, nor removed from it; create the group
-                again under a new name
+                may not be added to or removed from an existing group; recreate the group under
+                a new name
               rule: has(self.keyServersFrom) == has(oldSelf.keyServersFrom)
             - fieldPath: .identity
               message: "`identity` must be 'Hostname' when `authorization.hostnames` is set"
@@ -1425,10 +1475,13 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What is. Written by the operator only.
+            description: Observed state. Written only by the operator.
             properties:
               conditions:
-                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated."
+                description: |-
+                  Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
+                  SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
+                  MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1436,7 +1489,7 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: The reason, as text for people.
+                      description: Human-readable explanation.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -1446,12 +1499,12 @@ spec:
                       minimum: 0
                       type: integer
                     reason:
-                      description: The reason, as one CamelCase word that programs may rely on.
+                      description: Stable, machine-readable reason in CamelCase.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: "Whether the aspect holds: True, False or Unknown."
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
@@ -1475,27 +1528,27 @@ spec:
                 x-kubernetes-list-type: map
               evicted:
                 description: >-
-                  Evicted members. The operator evicts them again when the key servers have lost
+                  Evicted members. The operator reapplies these evictions if the key servers lose
                   their state.
                 properties:
                   epoch:
-                    description: >-
-                      Epoch of the group's keys when the list was read. After a restore from
-                      snapshots, it differs or `keyGeneration` is lower.
+                    description: |-
+                      Key epoch at the time the eviction list was read. After a restore from snapshots, the key
+                      servers report a different epoch or a lower `keyGeneration`.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
                     description: >-
-                      Name of the state of the key servers that holds them, as in
+                      ID of the key server cluster that holds these evictions, as in
                       `keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
-                    description: >-
-                      Their identities, such as `FQDN:web-0.shop.member.getvpn`; the subject of a
-                      certificate in DER.
+                    description: |-
+                      The evicted identities, such as `FQDN:web-0.shop.member.getvpn`. Certificate subjects are in
+                      DER.
                     items:
                       maxLength: 1024
                       type: string
@@ -1503,66 +1556,68 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: Generation of the group's keys when the list was read.
+                    description: Key generation at the time the eviction list was read.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                 type: object
               keyServers:
-                description: The key servers.
+                description: Status of the key servers.
                 properties:
                   formation:
                     description: >-
-                      Name of the state that the key servers share. It changes when all of them have
-                      lost their volumes.
+                      ID of the key servers' Raft cluster. It changes if all key servers lose their
+                      volumes.
                     maxLength: 64
                     type: string
                   formationsLost:
-                    description: >-
-                      How often all of them lost their volumes and started over. Members then get new
-                      keys and drop the old ones.
+                    description: |-
+                      Number of times that all key servers lost their volumes and bootstrapped a new cluster. Each
+                      time, members get new keys and discard the old keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   peers:
-                    description: Each key server.
+                    description: Status of each key server.
                     items:
                       description: State of one key server.
                       properties:
                         address:
-                          description: Address of its pod now; members are told when it changes.
+                          description: >-
+                            Current IP address of the key server's pod. Members are notified when it
+                            changes.
                           maxLength: 45
                           type: string
                         ordinal:
-                          description: The number at the end of its pod's name.
+                          description: "Ordinal of the key server: the number at the end of its pod's name."
                           format: int32
                           maximum: 7
                           minimum: 0
                           type: integer
                         registered:
-                          description: Members that registered with it.
+                          description: Number of members that registered with this key server.
                           format: int32
                           maximum: 2147483647
                           minimum: 0
                           type: integer
                         role:
-                          description: "`Primary`, `Secondary` (votes), or `Learner` (does not vote)."
+                          description: "Role of the key server: `Primary`, `Secondary` (Raft voter) or `Learner` (non-voter)."
                           enum:
                           - Primary
                           - Secondary
                           - Learner
                           type: string
                         state:
-                          description: "`Up`, `Down` or `Unknown`."
+                          description: "Reachability of the key server: `Up`, `Down` or `Unknown`."
                           enum:
                           - Up
                           - Down
                           - Unknown
                           type: string
                         version:
-                          description: Version of its program.
+                          description: Software version of the key server.
                           maxLength: 64
                           type: string
                       required:
@@ -1576,17 +1631,17 @@ spec:
                     - ordinal
                     x-kubernetes-list-type: map
                   primary:
-                    description: Name of the key server that creates the keys.
+                    description: Name of the primary key server, which generates the keys.
                     maxLength: 253
                     type: string
                   ready:
-                    description: Key servers that are ready.
+                    description: Number of key servers that are ready.
                     format: int32
                     maximum: 8
                     minimum: 0
                     type: integer
                   replicas:
-                    description: Key servers that exist.
+                    description: Number of key servers that exist.
                     format: int32
                     maximum: 8
                     minimum: 0
@@ -1596,7 +1651,7 @@ spec:
                     maxLength: 512
                     type: string
                   summary:
-                    description: Ready and requested key servers, such as `3/3`.
+                    description: Ready and desired key servers, such as `3/3`.
                     maxLength: 32
                     type: string
                   term:
@@ -1610,7 +1665,7 @@ spec:
                 description: State of the keys, without key material.
                 properties:
                   epoch:
-                    description: Number of the current generation of keys.
+                    description: Current key epoch.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1620,65 +1675,65 @@ spec:
                     maxLength: 32
                     type: string
                   lastRekeyTime:
-                    description: When keys were last sent.
+                    description: Time of the last rekey.
                     format: date-time
                     type: string
                   nextRekeyTime:
-                    description: When keys will be sent next.
+                    description: Time of the next scheduled rekey.
                     format: date-time
                     type: string
                 type: object
               lastHandledRekeyRequest:
-                description: >-
-                  Value of the annotation `getvpn.dev/rekey-requested-at` that was acted on last;
-                  a longer one is cut.
+                description: |-
+                  The most recently handled value of the annotation `getvpn.dev/rekey-requested-at`, truncated
+                  if it is too long.
                 maxLength: 256
                 type: string
               members:
-                description: Numbers of members.
+                description: Member counts.
                 properties:
                   expected:
-                    description: Members that should be registered.
+                    description: Number of members that should be registered.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   failClosedActive:
-                    description: Members that block traffic because they have no keys.
+                    description: Number of members that block traffic because they have no keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   outdated:
-                    description: Members that run an older version.
+                    description: Number of members that run an older version.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   registered:
-                    description: Members that hold the current keys.
+                    description: Number of members that hold the current keys.
                     format: int32
                     maximum: 2147483647
                     minimum: 0
                     type: integer
                   summary:
-                    description: Registered of expected, such as `12/12`.
+                    description: Registered and expected members, such as `12/12`.
                     maxLength: 32
                     type: string
                 type: object
               migration:
-                description: >-
-                  The step of the rules with networks, if the group has `migration`. All members
-                  take it together.
+                description: |-
+                  Migration progress of the CIDR-based rules, if the group has `migration`. All members
+                  advance through these steps together.
                 properties:
                   failure:
-                    description: The failure that holds the migration, or that rolled it back.
+                    description: The failure that is blocking the migration or that caused a rollback.
                     maxLength: 8192
                     type: string
                   from:
                     description: >-
-                      A step of a migration. Two pods use the lower one of their steps with each
-                      other.
+                      A step of a migration. Traffic between two pods follows the lower of their two
+                      steps.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1687,18 +1742,19 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
-                      annotation changes.
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
+                      migration starts again when the annotation changes.
                     maxLength: 64
                     type: string
                   sinceTime:
-                    description: When the current step started.
+                    description: Start time of the current step.
                     format: date-time
                     type: string
                   step:
                     description: |-
-                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
-                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
+                      encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
+                      packets. `Strict`: members also reject connections from outsiders.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1706,7 +1762,7 @@ spec:
                     - Strict
                     type: string
                   waitingFor:
-                    description: What the migration waits for.
+                    description: The condition that the migration is waiting for.
                     maxLength: 8192
                     type: string
                 required:
@@ -1715,8 +1771,8 @@ spec:
                 type: object
               namespaces:
                 description: |-
-                  Namespaces that take part: the group's own, and the allowed ones that have a GroupMember for it. Absent if the group
-                  never had `allowedNamespaces`.
+                  Participating namespaces: the group's own namespace, and each allowed namespace that has a
+                  GroupMember for the group. Absent if the group never had `allowedNamespaces`.
                 items:
                   maxLength: 63
                   type: string
@@ -1724,7 +1780,9 @@ spec:
                 type: array
                 x-kubernetes-list-type: atomic
               observedGeneration:
-                description: "`metadata.generation` this status was computed for; -1 before the first time."
+                description: >-
+                  The `metadata.generation` this status was computed for; -1 before the first
+                  reconciliation.
                 format: int64
                 maximum: 9007199254740991
                 minimum: -1
@@ -1732,7 +1790,7 @@ spec:
               podSelectors:
                 additionalProperties:
                   items:
-                    description: Which pods a GroupMember chooses.
+                    description: The pod selector of a GroupMember.
                     properties:
                       groupMember:
                         description: Name of the GroupMember.
@@ -1742,7 +1800,7 @@ spec:
                         additionalProperties:
                           maxLength: 1024
                           type: string
-                        description: The labels that its pods have; all pods without any.
+                        description: Labels that a pod must have. If empty, all pods match.
                         maxProperties: 64
                         type: object
                     required:
@@ -1752,33 +1810,34 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Which pods the group's GroupMembers choose, by one of the labels that each asks for, such as `app=web`, or by nothing for all
-                  pods. The API server refuses such a pod when it has no sidecar.
+                  Pod selectors of the group's GroupMembers, indexed by one label of each selector, such as
+                  `app=web`. The empty key holds selectors that match all pods. The API server rejects a
+                  matching pod that has no sidecar.
                 maxProperties: 5000
                 type: object
               policy:
-                description: The policy made from the group's SecurityAssociations.
+                description: Summary of the policy built from the group's SecurityAssociations.
                 properties:
                   implicitRules:
                     description: >-
-                      Rules that were added automatically, such as the one that leaves rekeys
-                      unencrypted.
+                      Number of automatically added rules, such as the rule that exempts rekeys from
+                      encryption.
                     format: int32
                     maximum: 1000
                     minimum: 0
                     type: integer
                   permitRules:
-                    description: Rules that encrypt, reverse rules included.
+                    description: Number of Permit rules, including reverse rules.
                     format: int32
                     maximum: 1000
                     minimum: 0
                     type: integer
                   revision:
-                    description: Short name of this version of the policy; equal policies have equal names.
+                    description: Short identifier of the policy. Equal policies have equal revisions.
                     maxLength: 64
                     type: string
                   securityAssociations:
-                    description: Security associations every member holds.
+                    description: Number of security associations that each member holds.
                     format: int32
                     maximum: 1000
                     minimum: 0
@@ -1786,17 +1845,17 @@ spec:
                 type: object
               senderIDs:
                 description: >-
-                  Numbers given to senders so that no two of them ever use the same counter under
-                  one key.
+                  Usage of Sender-IDs, which ensure that no two senders use the same IV with the
+                  same key.
                 properties:
                   capacity:
-                    description: Available numbers.
+                    description: Number of Sender-IDs available per epoch.
                     format: int64
                     maximum: 4294967296
                     minimum: 0
                     type: integer
                   used:
-                    description: Numbers assigned in this epoch.
+                    description: Number of Sender-IDs assigned in this epoch.
                     format: int64
                     maximum: 4294967296
                     minimum: 0
@@ -1806,13 +1865,13 @@ spec:
                 description: The key that signs rekeys, without key material.
                 properties:
                   bits:
-                    description: Size of the key.
+                    description: Size of the key in bits.
                     format: int32
                     maximum: 4096
                     minimum: 0
                     type: integer
                   createdTime:
-                    description: When the key was made.
+                    description: Creation time of the key.
                     format: date-time
                     type: string
                   fingerprint:

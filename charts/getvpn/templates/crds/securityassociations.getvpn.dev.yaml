@@ -18,23 +18,23 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Group it belongs to
+    - description: Group the rules belong to
       jsonPath: .spec.groupRef.name
       name: Group
       type: string
-    - description: Place among the group's SecurityAssociations
+    - description: Evaluation order among the group's SecurityAssociations
       jsonPath: .spec.order
       name: Order
       type: integer
-    - description: Whether the group took it into its policy
+    - description: Whether the rules are part of the group's policy
       jsonPath: .status.conditions[?(@.type=='Accepted')].status
       name: Accepted
       type: string
-    - description: Rules that encrypt
+    - description: Number of Permit rules
       jsonPath: .status.permitRules
       name: Permits
       type: integer
-    - description: Security associations every member holds for it
+    - description: Security associations each member holds for these rules
       jsonPath: .status.securityAssociations
       name: SAs
       type: integer
@@ -47,12 +47,12 @@ spec:
       name: Encryption
       priority: 1
       type: string
-    - description: How replayed packets are found
+    - description: Anti-replay mode
       jsonPath: .spec.antiReplay.mode
       name: Replay
       priority: 1
       type: string
-    - description: Why it was accepted or not
+    - description: Reason of the Accepted condition
       jsonPath: .status.conditions[?(@.type=='Accepted')].reason
       name: Reason
       priority: 1
@@ -61,12 +61,12 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A SecurityAssociation says which traffic of a GetVpnGroup is encrypted, and
-          how. The rules of all SecurityAssociations of a group, by their order, are the
-          policy that every member enforces.
+          A SecurityAssociation specifies which traffic of a GetVpnGroup is encrypted,
+          and how. The rules of all SecurityAssociations of a group, sorted by `order`, form
+          the policy that every member enforces.
         properties:
           apiVersion:
-            description: "Version of this object's form: `getvpn.dev/v1alpha1`."
+            description: "API version of this object: `getvpn.dev/v1alpha1`."
             maxLength: 256
             type: string
           kind:
@@ -83,34 +83,37 @@ spec:
                 type: string
             type: object
           spec:
-            description: What you want.
+            description: Desired state.
             properties:
               antiReplay:
                 default:
                   mode: TimeBased
-                description: How replayed packets are detected.
+                description: Anti-replay settings.
                 properties:
                   mode:
                     default: TimeBased
                     description: |-
-                      `TimeBased`: every packet carries the group's time, and one that is older than the window is dropped; duplicates
-                      inside the window are found by the sender's counter. `Counter`: only the sender's counter is checked. `Disabled`:
-                      replays are not detected. With `Counter`, a restarted member accepts each recorded packet of a valid key once more.
+                      Anti-replay mode. `TimeBased`: each packet carries the group's pseudotime, and packets older
+                      than the window are dropped; the sender's counter detects duplicates within the window.
+                      `Counter`: only the sender's counter is checked. `Disabled`: replays are not detected. With
+                      `Counter`, a restarted member accepts one replay of each packet whose key is still valid.
                     enum:
                     - TimeBased
                     - Counter
                     - Disabled
                     type: string
                   windowMilliseconds:
-                    description: >-
-                      Oldest accepted packet in milliseconds, with 'TimeBased', for windows that are
-                      not whole seconds.
+                    description: |-
+                      Maximum age of an accepted packet in milliseconds, for mode 'TimeBased'. Use it for a window
+                      that is not a whole number of seconds.
                     format: int32
                     maximum: 100000
                     minimum: 100
                     type: integer
                   windowSeconds:
-                    description: Oldest accepted packet in seconds, with 'TimeBased'; 5 when no window is set.
+                    description: |-
+                      Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
+                      if neither window field is set.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -136,8 +139,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
-                      the GroupMember's namespace in `allowedNamespaces`.
+                      Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
+                      set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -153,42 +156,40 @@ spec:
                 - message: is immutable
                   rule: self == oldSelf
               lifetimeKilobytes:
-                description: Kilobytes one member may encrypt under a key; absent for the group's.
+                description: Kilobytes that one member may encrypt with a key. Defaults to the group's value.
                 format: int64
                 maximum: 4294967295
                 minimum: 2560
                 type: integer
               lifetimeSeconds:
-                description: >-
-                  Seconds a key encrypts traffic before the next one takes over; absent for the
-                  group's.
+                description: Lifetime of a traffic key in seconds. Defaults to the group's value.
                 format: int32
                 maximum: 86400
                 minimum: 120
                 type: integer
               order:
                 description: |-
-                  Position of these rules among the group's other SecurityAssociations: lower numbers are evaluated first. No two
-                  SecurityAssociations of a group may have the same number.
+                  Position of these rules among the group's other SecurityAssociations: lower numbers are
+                  evaluated first. No two SecurityAssociations of a group may have the same number.
                 format: int32
                 maximum: 10000
                 minimum: 1
                 type: integer
               rules:
                 description: |-
-                  The rules, evaluated from first to last; the first match decides. A packet that matches no rule of the group is not
-                  encrypted.
+                  Traffic rules, evaluated in order; the first match wins. A packet that matches no rule of
+                  the group is not encrypted.
                 items:
-                  description: "One rule: which packets, and what becomes of them."
+                  description: "A traffic rule: a packet selector and an action."
                   properties:
                     action:
-                      description: "`Permit`: matching packets are encrypted. `Deny`: they are not."
+                      description: "`Permit`: matching packets are encrypted. `Deny`: matching packets are left unencrypted."
                       enum:
                       - Permit
                       - Deny
                       type: string
                     between:
-                      description: The ends of a rule that names no networks.
+                      description: Endpoints of a rule that matches by group membership instead of by CIDR.
                       enum:
                       - Members
                       type: string
@@ -222,7 +223,9 @@ spec:
                       x-kubernetes-list-type: atomic
                     mirror:
                       default: Auto
-                      description: "`Auto`: if source and destination differ, a rule for the return direction is added. `Disabled`: it is not."
+                      description: |-
+                        `Auto`: if source and destination differ, a reverse rule is added for return traffic.
+                        `Disabled`: no reverse rule is added.
                       enum:
                       - Auto
                       - Disabled
@@ -251,8 +254,8 @@ spec:
                       - ESP
                       type: string
                     protocolNumber:
-                      description: >-
-                        Number of the protocol, for protocols without a name here. May be set only when
+                      description: |-
+                        IP protocol number, for protocols that `protocol` does not list. May be set only when
                         `protocol` is 'Any'.
                       format: int32
                       maximum: 255
@@ -326,13 +329,13 @@ spec:
                 default:
                   encapsulation: UDP
                   encryption: AES256GCM
-                description: How traffic is encrypted.
+                description: ESP cipher and encapsulation.
                 properties:
                   encapsulation:
                     default: UDP
                     description: |-
-                      Form on the wire. `UDP`: ESP in UDP port 4500, which passes address translation and is spread over receive
-                      queues. `ESP`: IP protocol 50 itself.
+                      ESP encapsulation. `UDP`: ESP in UDP port 4500, which traverses NATs and is spread across
+                      receive queues. `ESP`: native ESP (IP protocol 50).
                     enum:
                     - UDP
                     - ESP
@@ -340,8 +343,8 @@ spec:
                   encryption:
                     default: AES256GCM
                     description: |-
-                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as `AES256CBC-SHA256`, is only for
-                      groups of routers, whose `registration.gdoi.mode` is 'Only'.
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
+                      `AES256CBC-SHA256`, is only for groups of routers, whose `registration.gdoi.mode` is 'Only'.
                     enum:
                     - AES256GCM
                     - AES128GCM
@@ -357,8 +360,8 @@ spec:
                     x-kubernetes-validations:
                     - message: >-
                         may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or
-                        'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its
-                        HMAC, such as 'AES256CBC-SHA256'
+                        'ChaCha20Poly1305', which are AEAD ciphers; GDOI-only groups may use CBC with an explicit HMAC,
+                        such as 'AES256CBC-SHA256'
                       rule: "!self.endsWith('CBC')"
                 type: object
             required:
@@ -373,17 +376,17 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What is. Written by the operator only.
+            description: Observed state. Written only by the operator.
             properties:
               acceptedBy:
-                description: The group whose policy includes it.
+                description: The group whose policy includes this SecurityAssociation.
                 properties:
                   group:
                     description: Name of the group.
                     maxLength: 253
                     type: string
                   policyRevision:
-                    description: The policy it is part of.
+                    description: Revision of the policy that includes the SecurityAssociation.
                     maxLength: 64
                     type: string
                 required:
@@ -391,7 +394,7 @@ spec:
                 - policyRevision
                 type: object
               conditions:
-                description: Ready and Accepted.
+                description: The Ready and Accepted conditions.
                 items:
                   properties:
                     lastTransitionTime:
@@ -399,7 +402,7 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: The reason, as text for people.
+                      description: Human-readable explanation.
                       maxLength: 32768
                       type: string
                     observedGeneration:
@@ -409,12 +412,12 @@ spec:
                       minimum: 0
                       type: integer
                     reason:
-                      description: The reason, as one CamelCase word that programs may rely on.
+                      description: Stable, machine-readable reason in CamelCase.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: "Whether the aspect holds: True, False or Unknown."
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
@@ -437,19 +440,21 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               observedGeneration:
-                description: "`metadata.generation` this status was computed for; -1 before the first time."
+                description: >-
+                  The `metadata.generation` this status was computed for; -1 before the first
+                  reconciliation.
                 format: int64
                 maximum: 9007199254740991
                 minimum: -1
                 type: integer
               permitRules:
-                description: Rules that encrypt, reverse rules included.
+                description: Number of Permit rules, including reverse rules.
                 format: int32
                 maximum: 1000
                 minimum: 0
                 type: integer
               securityAssociations:
-                description: Security associations every member holds for it, in both directions.
+                description: Number of inbound and outbound SAs that each member holds for this object.
                 format: int32
                 maximum: 1000
                 minimum: 0

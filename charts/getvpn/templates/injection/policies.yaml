@@ -1,7 +1,7 @@
 {{- /* Generated from operator/core/src/injection/admission_policies.yaml by `cargo xtask generate`. Do not edit. */}}
 {{- if .Values.injection.policy.enabled }}
-# What no webhook sees: a sidecar that another webhook damaged after ours had run, and a pod that never passed ours.
-# The API server evaluates these itself.
+# These policies catch two cases that the injection webhook cannot: a later webhook altered the sidecar, or the pod
+# bypassed injection. The API server evaluates them in-process.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -18,8 +18,8 @@ spec:
       operations: [CREATE]
       resources: [pods]
   matchConditions:
-  # By what the injector leaves behind, or by naming GroupMembers, which the webhook obeys unless the pod can have no sidecar
-  # or opted out.
+  # A pod counts as a member if it has the injector's annotation or labels. It also counts if it lists GroupMembers in
+  # an annotation, unless it opted out or cannot have a sidecar.
   - name: says-it-is-a-member
     expression: >-
       (has(object.metadata.annotations) && 'getvpn.dev/injected' in object.metadata.annotations)
@@ -32,7 +32,7 @@ spec:
       ('getvpn.dev/inject' in object.metadata.labels && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
       || ('getvpn.dev/role' in object.metadata.labels && object.metadata.labels['getvpn.dev/role'] == 'key-server'))))
   validations:
-  # Or the agent of its node runs its member, and it can run nowhere else.
+  # A member pod needs a sidecar, unless a node agent runs its member and the pod is restricted to nodes with an agent.
   - expression: >-
       (has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn'))
       || (has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
@@ -70,7 +70,8 @@ spec:
   policyName: getvpn-intact-sidecar
   validationActions: [Deny]
 ---
-# Judged once for every group of the pod's namespace: for every GroupMember it would take the API server a millisecond each.
+# This policy is evaluated once per GetVpnGroup in the pod's namespace. Using GroupMembers as parameters would cost the
+# API server a millisecond for each GroupMember.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -110,7 +111,8 @@ spec:
   variables:
   - name: labels
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
-  # GroupMembers stand under one label of theirs, and those that choose all pods under none.
+  # `status.podSelectors` indexes each GroupMember by one of its selector labels. Selectors that match all pods are
+  # under the empty key.
   - name: choosing
     expression: >-
       !has(params.status) || !has(params.status.podSelectors) ? [] :
@@ -138,7 +140,8 @@ spec:
     selector: {}
     parameterNotFoundAction: Allow
 ---
-# A node that starts again reads the annotation once more, and would start the pod without its member.
+# Protects the `getvpn.dev/node-member` annotation. A rebooted node reads the annotation again, and would start the pod
+# without its member if the annotation were gone.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

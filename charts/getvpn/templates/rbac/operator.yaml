@@ -15,7 +15,7 @@ rules:
       - list
       - watch
       - patch
-  # Tells members the addresses of node ports, and those from which their own node probes them.
+  # Sends members the node addresses for node ports and the source addresses of kubelet probes.
   - apiGroups:
       - ""
     resources:
@@ -30,7 +30,7 @@ rules:
       - tokenreviews
     verbs:
       - create
-  # Sees requests for certificates of gateways and VMs.
+  # Watches certificate requests from gateways and VMs.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -38,7 +38,7 @@ rules:
     verbs:
       - list
       - watch
-  # Answers those that are for its own signer; the next rule leaves it no others.
+  # Approves, denies and signs requests for its own signer; the next rule excludes all other signers.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -46,7 +46,7 @@ rules:
       - certificatesigningrequests/status
     verbs:
       - patch
-  # Is that signer.
+  # Acts as the signer of member certificates.
   - apiGroups:
       - certificates.k8s.io
     resources:
@@ -56,24 +56,25 @@ rules:
     verbs:
       - approve
       - sign
-  # Asks whether whoever made such a request may be that member.
+  # Checks whether the requester may obtain a certificate for the GroupMember.
   - apiGroups:
       - authorization.k8s.io
     resources:
       - subjectaccessreviews
     verbs:
       - create
-  # Fills in the authority of the webhook's certificate.
+  # Sets the webhook's CA bundle.
   - apiGroups:
       - admissionregistration.k8s.io
     resources:
       - mutatingwebhookconfigurations
     resourceNames:
       - getvpn-injection
+      - getvpn-protection
     verbs:
       - get
       - patch
-  # Is ready when the API server judges pods by GroupMembers, at most half a minute after they were defined.
+  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
   - apiGroups:
       - apiextensions.k8s.io
     resources:
@@ -97,7 +98,7 @@ rules:
       - storageclasses
     verbs:
       - list
-  # Knows which namespaces want injection, from their labels.
+  # Reads the namespace labels that enable injection.
   - apiGroups:
       - ""
     resources:
@@ -105,14 +106,14 @@ rules:
     verbs:
       - list
       - watch
-  # Tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet.
+  # Sends members the Service CIDRs, so that they block packets to Services that they do not know yet.
   - apiGroups:
       - networking.k8s.io
     resources:
       - servicecidrs
     verbs:
       - list
-  # Reads what users want.
+  # Reads the desired state.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -121,7 +122,7 @@ rules:
     verbs:
       - list
       - watch
-  # Reports what is.
+  # Writes the status of these resources.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -130,14 +131,14 @@ rules:
       - groupmembers/status
     verbs:
       - patch
-  # Owns objects whose deletion holds up the group's, where the cluster enforces this.
+  # Sets `blockOwnerDeletion` on a group's objects in clusters that enforce owner reference permissions.
   - apiGroups:
       - getvpn.dev
     resources:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to make it again with larger volumes.
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
   - apiGroups:
       - apps
     resources:
@@ -148,7 +149,7 @@ rules:
       - create
       - patch
       - delete
-  # Key servers are found, configured and run without API token; pods with a sidecar find the enrolment endpoint.
+  # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
     resources:
@@ -160,7 +161,7 @@ rules:
       - watch
       - create
       - patch
-  # One key server is down at a time.
+  # Limits disruptions to one key server at a time.
   - apiGroups:
       - policy
     resources:
@@ -170,7 +171,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
+  # Restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce.
   - apiGroups:
       - networking.k8s.io
     resources:
@@ -180,7 +181,7 @@ rules:
       - watch
       - create
       - patch
-  # Writes the certificates of a group and reads the pre-shared keys a group names; never lists or watches.
+  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
   - apiGroups:
       - ""
     resources:
@@ -189,7 +190,7 @@ rules:
       - get
       - create
       - patch
-  # Lets volumes grow; sees whether there are any before it makes a sealing key.
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
   - apiGroups:
       - ""
     resources:
@@ -197,7 +198,7 @@ rules:
     verbs:
       - get
       - patch
-  # Follows key servers, pods with a sidecar and those that members meet unencrypted by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
+  # Watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
     resources:
@@ -207,7 +208,7 @@ rules:
       - list
       - watch
       - delete
-  # Tells users what happened.
+  # Emits Events for users.
   - apiGroups:
       - events.k8s.io
     resources:
@@ -215,7 +216,7 @@ rules:
     verbs:
       - create
       - patch
-  # Tells members the endpoints of Services, which they translate themselves.
+  # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io
     resources:
@@ -254,7 +255,7 @@ rules:
       - securityassociations
     verbs:
       - create
-  # Tells members the address of the enrolment endpoint.
+  # Gives members the address of the enrolment endpoint.
   - apiGroups:
       - ""
     resources:
@@ -263,14 +264,14 @@ rules:
       - getvpn-enrolment
     verbs:
       - get
-  # One replica acts.
+  # Creates the leader election Lease.
   - apiGroups:
       - coordination.k8s.io
     resources:
       - leases
     verbs:
       - create
-  # One replica acts.
+  # Acquires and renews the leader election Lease.
   - apiGroups:
       - coordination.k8s.io
     resources:
@@ -280,7 +281,7 @@ rules:
     verbs:
       - get
       - patch
-  # Keeps the private keys of the groups' authorities and of its own endpoints.
+  # Stores the private keys of the groups' CAs and of its own endpoints.
   - apiGroups:
       - ""
     resources:
@@ -313,7 +314,7 @@ metadata:
   namespace: {{ . }}
   {{- include "getvpn.metadata" $ | nindent 2 }}
 rules:
-  # Reads what users want.
+  # Reads the desired state.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -322,7 +323,7 @@ rules:
     verbs:
       - list
       - watch
-  # Reports what is.
+  # Writes the status of these resources.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -331,14 +332,14 @@ rules:
       - groupmembers/status
     verbs:
       - patch
-  # Owns objects whose deletion holds up the group's, where the cluster enforces this.
+  # Sets `blockOwnerDeletion` on a group's objects in clusters that enforce owner reference permissions.
   - apiGroups:
       - getvpn.dev
     resources:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to make it again with larger volumes.
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
   - apiGroups:
       - apps
     resources:
@@ -349,7 +350,7 @@ rules:
       - create
       - patch
       - delete
-  # Key servers are found, configured and run without API token; pods with a sidecar find the enrolment endpoint.
+  # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
     resources:
@@ -361,7 +362,7 @@ rules:
       - watch
       - create
       - patch
-  # One key server is down at a time.
+  # Limits disruptions to one key server at a time.
   - apiGroups:
       - policy
     resources:
@@ -371,7 +372,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
+  # Restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce.
   - apiGroups:
       - networking.k8s.io
     resources:
@@ -381,7 +382,7 @@ rules:
       - watch
       - create
       - patch
-  # Writes the certificates of a group and reads the pre-shared keys a group names; never lists or watches.
+  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
   - apiGroups:
       - ""
     resources:
@@ -390,7 +391,7 @@ rules:
       - get
       - create
       - patch
-  # Lets volumes grow; sees whether there are any before it makes a sealing key.
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
   - apiGroups:
       - ""
     resources:
@@ -398,7 +399,7 @@ rules:
     verbs:
       - get
       - patch
-  # Follows key servers, pods with a sidecar and those that members meet unencrypted by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
+  # Watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
     resources:
@@ -408,7 +409,7 @@ rules:
       - list
       - watch
       - delete
-  # Tells users what happened.
+  # Emits Events for users.
   - apiGroups:
       - events.k8s.io
     resources:
@@ -416,7 +417,7 @@ rules:
     verbs:
       - create
       - patch
-  # Tells members the endpoints of Services, which they translate themselves.
+  # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io
     resources:
